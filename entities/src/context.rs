@@ -4,7 +4,7 @@ use std::any::Any;
 use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use distribute::{Message, Node};
 use tokio::sync::watch;
@@ -139,7 +139,12 @@ impl EntityContext {
     /// - this kind has 64 MiB of messages for the queue on this host
     /// - the store lacks [records](crate::store::Store::save_with_records)
     pub fn send<T: Message>(&self, queue: Queue<T>, key: impl fmt::Display, message: &T) {
-        let outgoing = Outgoing::encode(&queue, &key, message, self.node.as_ref());
+        self.send_after(Duration::ZERO, queue, key, message);
+    }
+
+    /// Like [`send`](Self::send), with a [delay](crate::queue::Sending::delay).
+    pub fn send_after<T: Message>(&self, delay: Duration, queue: Queue<T>, key: impl fmt::Display, message: &T) {
+        let outgoing = Outgoing::encode(&queue, &key, message, delay, self.node.as_ref());
         lock(&self.outgoing).append(outgoing);
     }
 

@@ -10,6 +10,7 @@ use crate::client::Client;
 use crate::entity::Entity;
 use crate::host::{HostSlot, Hosting};
 use crate::key::Key;
+use crate::queue::{QueueError, RefusedMessage};
 use crate::router::Router;
 use crate::stats::HostStats;
 use crate::store::Store;
@@ -49,6 +50,19 @@ impl<E: Entity> Entities<E> {
     /// Returns the statistics of this node as a host, or `None` if it has never been one.
     pub fn stats(&self) -> Option<HostStats> {
         self.0.host.stats()
+    }
+
+    /// Like [`LocalOutbox::refused`](crate::LocalOutbox::refused), for the messages of the entities that this node hosts.
+    pub fn refused(&self) -> Vec<RefusedMessage> {
+        self.0.host.outbox().map(|outbox| outbox.refused()).unwrap_or_default()
+    }
+
+    /// Like [`LocalOutbox::delete_refused`](crate::LocalOutbox::delete_refused).
+    ///
+    /// # Errors
+    /// [`QueueError::Store`], or [`QueueError::Displaced`] if another node hosts the entity now.
+    pub async fn delete_refused(&self, message: &RefusedMessage) -> Result<(), QueueError> {
+        self.0.host.outbox().ok_or(QueueError::Displaced)?.delete_refused(message).await
     }
 }
 

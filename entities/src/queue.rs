@@ -13,9 +13,10 @@
 //! - A message first starts after the previous one of its key is acknowledged or dead. Outboxes keep the order of each sender.
 //! - A full queue refuses senders, and never discards an unacknowledged message.
 //!
-//! A run that was cut off can overlap its repetition, so handlers must tolerate repetitions. The chapter
+//! A worker can crash between an effect and its acknowledgement, so handlers must tolerate repetitions. The chapter
 //! `docs/guide/queues.md` of `distribute` has examples.
 
+mod cause;
 mod consumer;
 mod dead_letters;
 mod error;
@@ -26,6 +27,7 @@ mod guest;
 mod item;
 mod job;
 mod local_outbox;
+mod lost_runs;
 mod name;
 pub(crate) mod outbox;
 pub(crate) mod protocol;
@@ -39,13 +41,15 @@ mod stored;
 mod untyped;
 mod worker;
 
+pub use self::cause::Cause;
 pub use self::consumer::Consumer;
 pub use self::dead_letters::{DeadLetter, DeadLetters};
 pub use self::error::QueueError;
 pub use self::item::MessageId;
-pub use self::job::Job;
+pub use self::job::{Job, JobError};
 pub use self::local_outbox::LocalOutbox;
 pub use self::name::{Queue, QueueShapes};
+pub use self::outbox::RefusedMessage;
 pub use self::queues::Queues;
 pub use self::sending::Sending;
 pub use self::server::QueueHosting;

@@ -293,7 +293,7 @@ impl Router {
         });
     }
 
-    fn hosts(&self) -> Vec<NodeId> {
+    pub(crate) fn hosts(&self) -> Vec<NodeId> {
         let entries = self.node.upgrade().map(|node| node.groups().entries(self.group.clone())).unwrap_or_default();
         entries.iter().map(|entry| entry.mailbox.node().clone()).collect()
     }

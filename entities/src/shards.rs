@@ -169,7 +169,7 @@ impl Shards {
     }
 
     /// Returns the remaining time of the lease.
-    fn lease(&self) -> Duration {
+    pub(crate) fn lease(&self) -> Duration {
         Duration::from_nanos(self.lease_end.load(Ordering::Acquire)).saturating_sub(self.clock.now())
     }
 

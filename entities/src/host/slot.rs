@@ -4,6 +4,7 @@ use std::sync::{Arc, Mutex, Weak};
 
 use super::Host;
 use crate::lock;
+use crate::queue::outbox::Outbox;
 use crate::shards::ShardUser;
 use crate::stats::HostStats;
 
@@ -26,6 +27,10 @@ impl HostSlot {
 
     fn get(&self) -> Option<Arc<Host>> {
         lock(&self.host).upgrade()
+    }
+
+    pub(crate) fn outbox(&self) -> Option<Arc<Outbox>> {
+        self.get().map(|host| host.outbox.clone())
     }
 
     pub(crate) fn stats(&self) -> Option<HostStats> {

@@ -16,6 +16,7 @@ use super::untyped::Untyped;
 use super::worker::{self, Handler, Settings};
 use super::{ConsumerStats, DeadLetter, DeadLetters, Job, QueueError};
 use crate::LONGEST;
+use crate::key::Key;
 
 /// A named receiver of all messages of a queue, with the settings for a worker of it.
 /// See [`Queues::consumer`](super::Queues::consumer).
@@ -42,12 +43,12 @@ impl<T: Message> Consumer<T> {
     }
 
     /// Sets the number of attempts after which a message becomes a [`DeadLetter`], and the next one of its key starts. The
-    /// default is 20, which take an hour. With `None`, no message dies, so the order is strict. The setting of the newest
-    /// connected worker applies to all.
+    /// default is 20, which take an hour. With `None`, only [`JobError::permanent`](super::JobError::permanent) ends a message, so
+    /// the order is strict. The setting of the newest connected worker applies to all.
     ///
-    /// An error, a panic or a timeout ends an attempt, and the next one follows after 1 s, 2 s and so on, up to 5 min. A message
-    /// that has lost its worker twice runs alone, and each further loss is an attempt. A message also dies if no worker can
-    /// decode it for 24 hours.
+    /// An error, a panic or a timeout ends an attempt, and the next one follows after 1 s, 2 s and so on, up to 5 min. Messages that
+    /// fail together are spread over up to twice these times. A message that keeps losing its workers runs beside fewer and fewer
+    /// others, and each loss while it runs alone is an attempt. A message also dies if no worker can decode it for 24 hours.
     #[must_use]
     pub fn attempts(mut self, attempts: impl Into<Option<u32>>) -> Self {
         self.settings.max_attempts = attempts.into();
@@ -65,11 +66,14 @@ impl<T: Message> Consumer<T> {
     ///
     /// Each job runs a clone of the handler in a task of its own, within the trace of its sender. `Ok` acknowledges the message.
     /// A drain waits for the running handlers, until a fifth of its [timeout](distribute::Node::shutdown) or at most 2 s remain.
-    /// A handler is also dropped if the connection to its host ends, or if its message [moves](super::QueueHosting::move_timeout)
-    /// to another host. The message then runs again.
+    ///
+    /// Handlers continue while hosts restart, fail or lose their store. A worker that reaches no host drops each handler after its
+    /// *grace*, and the message runs again. The grace is as long as the job has run, up to 60 s, plus half of the node's
+    /// `liveness_timeout`, by default 5 s.
     ///
     /// # Errors
-    /// [`QueueError`] if the name or a setting is invalid, or if the queue has too many consumers.
+    /// [`QueueError`] if the name or a setting is invalid, if the queue has too many consumers, or if the consumer was removed
+    /// while this worker was cut off.
     ///
     /// # Cancel safety
     /// Dropping the future drops the running handlers, and returns their messages to the queue.
@@ -96,6 +100,7 @@ impl<T: Message> Consumer<T> {
     }
 
     /// Removes the consumer if it exists. **This discards its dead letters, and its backlog counts as finished.**
+    /// A later worker creates it again, with all retained messages. To get rid of a backlog, [`purge`](Self::purge) it.
     ///
     /// # Errors
     /// [`QueueError::HasWorkers`], or the error of a host.
@@ -105,6 +110,30 @@ impl<T: Message> Consumer<T> {
             return Err(QueueError::HasWorkers);
         }
         self.untyped.requests.change(&self.untyped.queue, Command::RemoveConsumer(self.untyped.checked_name()?)).await
+    }
+
+    /// Discards the unfinished messages of a key for this consumer, including delayed ones, and returns their number. Dead
+    /// letters stay.
+    ///
+    /// A running handler is dropped when its worker is notified, and later messages of the key wait for that. A worker of 0.1.3
+    /// lets it finish. The host reads the backlog and the delayed messages of the key's section, so the time grows with them.
+    ///
+    /// # Errors
+    /// [`QueueError`], such as `Unsupported`. Some messages may be discarded then, so repeat the call. If a host fails
+    /// meanwhile, the number can be too low.
+    ///
+    /// # Cancel safety
+    /// If the future is dropped, some messages may be discarded.
+    pub fn cancel(&self, key: impl fmt::Display) -> impl Future<Output = Result<u64, QueueError>> + Send {
+        self.untyped.cancel(Key::format(&key))
+    }
+
+    /// Like [`cancel`](Self::cancel), for all keys. It reads only the delayed messages. A message that is sent meanwhile may stay.
+    ///
+    /// # Errors
+    /// The errors of `cancel`.
+    pub async fn purge(&self) -> Result<u64, QueueError> {
+        self.untyped.purge().await
     }
 
     /// Returns the state of the consumer, or `None` if it does not exist.

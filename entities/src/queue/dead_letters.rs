@@ -13,13 +13,13 @@ use distribute::node::WeakNode;
 use futures_util::stream::BoxStream;
 use futures_util::{Stream, StreamExt, TryStreamExt, stream};
 
-use super::QueueError;
 use super::item::{MessageId, decode};
 use super::name::SectionKey;
 use super::protocol::{Command, LetterAction, LetterInfo, Listed, Reply};
 use super::requests::unexpected_response;
 use super::stored::Position;
 use super::untyped::Untyped;
+use super::{Cause, QueueError};
 use crate::key::Key;
 
 /// A message whose [attempts](super::Consumer::attempts) have all failed. It stays until it is
@@ -41,6 +41,8 @@ pub struct DeadLetter<T> {
     pub attempts: u32,
     /// The first 1,024 bytes of its last error.
     pub error: String,
+    /// The sort of that error.
+    pub cause: Cause,
 }
 
 /// The [dead letters](super::Consumer::dead_letters) of a consumer. Also a [`Stream`].
@@ -78,7 +80,7 @@ impl<T: Message> Stream for DeadLetters<T> {
                     }
                 };
                 let value = envelope.and_then(|envelope| decode(&envelope, self.node.upgrade().as_ref()));
-                DeadLetter { value, key, id, position, age, attempts, error }
+                DeadLetter { value, key, id, position, age, attempts, cause: Cause::of(&error), error }
             },
         )
     }

@@ -57,6 +57,15 @@ pub enum QueueError {
     /// The call to the host of the queue has failed. The effect is that of the cause.
     #[error(transparent)]
     Call(#[from] CallError),
+    /// The [delayed](super::Sending::delay) messages have reached the [size](super::Queues::set_max_size) of this queue.
+    #[error("queue {0:?} has no space for more delayed messages")]
+    TooManyDelayed(String),
+    /// The consumer was [removed](super::Consumer::remove) while this worker could not reach its hosts.
+    #[error("the consumer was removed")]
+    ConsumerRemoved,
+    /// A host of the queue, or the gate of this guest, has a version that lacks the operation.
+    #[error("a host or gate of the queue is too old for this operation; update it")]
+    Unsupported,
 }
 
 fn describe_full(slowest: Option<&str>) -> String {
@@ -81,7 +90,7 @@ impl QueueError {
         match self {
             Self::Store(error) => error.is_permanent(),
             Self::Call(error) => error.is_permanent(),
-            Self::Full { .. } | Self::OutboxFull(_) | Self::HasWorkers => false,
+            Self::Full { .. } | Self::TooManyDelayed(_) | Self::OutboxFull(_) | Self::HasWorkers => false,
             _ => true,
         }
     }

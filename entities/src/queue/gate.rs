@@ -12,10 +12,10 @@ use tokio::time::Instant;
 
 use super::TARGET;
 use super::error::QueueError;
-use super::guest::{Refusal, Submission, method};
+use super::guest::{MALFORMED, Refusal, Submission, WITH_OPTIONS, method};
 use super::item::{GUEST_PAGE_LEN, Item, Items, PAGE_SIZE};
 use super::name::{Queue, SectionKey};
-use super::protocol::{Command, Source};
+use super::protocol::{Command, Options, Reply, Source};
 use super::requests::Requests;
 use super::stored::HoldId;
 use crate::error::explain;
@@ -34,8 +34,8 @@ impl<T: Message> Queue<T> {
     /// between them. A `*` matches one segment, and a final `**` any number of them, including none.
     ///
     /// The gate decodes each message, and limits the [rate](distribute::guest::GateBuilder::max_rate) of each guest. The ids of
-    /// one guest are apart from all others. A refused message stays in a [`LocalOutbox`](super::LocalOutbox), whose `stats` have
-    /// the reason.
+    /// one guest are apart from all others. An outbox keeps a refused message, and
+    /// [lists](super::LocalOutbox::refused) it with the reason.
     ///
     /// # Errors
     /// [`RegistryError::MethodTaken`] if it was called before.
@@ -79,14 +79,17 @@ async fn pace(guest: &GuestCall, messages: usize, bytes: usize) -> Result<(), Re
 }
 
 fn malformed(guest: &GuestCall) -> String {
-    guest.refuse("value", &"the request is malformed or too large")
+    guest.refuse("value", &MALFORMED)
 }
 
 impl Handler {
-    async fn handle(self: Arc<Self>, Submission { section, items, hold, released }: Submission) -> Result<(), Refusal> {
+    async fn handle(self: Arc<Self>, submission: Submission) -> Result<(), Refusal> {
+        let Submission { section, items, hold, released, options } = submission;
+        let Options { delays, receipt } = options.unwrap_or_default();
         let guest = self.rule.caller();
-        let section = SectionKey::parse(&section)
-            .filter(|section| section.queue() == self.queue && items.0.len() <= GUEST_PAGE_LEN);
+        let section = SectionKey::parse(section.strip_suffix(WITH_OPTIONS).unwrap_or(&section)).filter(|section| {
+            section.queue() == self.queue && (delays.len()..=GUEST_PAGE_LEN).contains(&items.0.len())
+        });
         let section = section.ok_or_else(|| Refusal::Invalid(malformed(&guest)))?;
         let paid = items.size();
         pace(&guest, items.0.len(), paid).await?;
@@ -96,10 +99,11 @@ impl Handler {
             pace(&guest, 0, items.size() - paid).await?;
         }
         let [hold, released] = [hold, released].map(|hold| Some(HoldId(hold?.0.in_family_of(&guest.name))));
+        let options = Options { delays, receipt: receipt.map(|id| id.of_guest(&guest.name)) };
         let command = match (hold, released) {
             (None, Some(released)) if items.0.is_empty() => Command::Release(released),
-            (None, _) => Command::Append { items, source: Source::Sender },
-            (Some(hold), released) => Command::Append { items, source: Source::Outbox { hold, released } },
+            (None, _) => Command::append(items, Source::Sender, options),
+            (Some(hold), released) => Command::append(items, Source::Outbox { hold, released }, options),
         };
         self.submit(&guest, &section, command).await
     }
@@ -133,7 +137,13 @@ impl Handler {
             CallContext::current().expect("this is a handler").deadline().saturating_duration_since(Instant::now());
         let timeout = self.requests.default_timeout().min(left * 3 / 4);
         match self.requests.ask(section, command, timeout).await {
+            Ok(Reply::Duplicate) => Err(Refusal::Duplicate),
             Ok(_) => Ok(()),
+            Err(QueueError::Unsupported) => Err(Refusal::Unsupported),
+            Err(error @ QueueError::TooManyDelayed(_)) => {
+                guest.refuse("unavailable", &error);
+                Err(Refusal::TooManyDelayed)
+            }
             Err(error @ QueueError::Full { .. }) => {
                 guest.refuse("unavailable", &error);
                 Err(Refusal::Full)

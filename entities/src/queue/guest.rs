@@ -13,12 +13,17 @@ use tokio::time::Instant;
 use super::error::QueueError;
 use super::item::Items;
 use super::name::SectionKey;
-use super::protocol::{Command, Source};
+use super::protocol::{Command, Options, Reply, Source};
 use super::stored::HoldId;
 use crate::key::Key;
 
 /// Number of concurrent requests. A gate runs 16 calls for each guest, and the application needs some of them.
 const MAX_REQUESTS: usize = 4;
+
+/// Follows the section in a request with options. A gate of 0.1.3 would ignore them, and refuses this as [`MALFORMED`].
+pub(super) const WITH_OPTIONS: &str = "+";
+
+pub(super) const MALFORMED: &str = "the request is malformed or too large";
 
 pub(super) fn method(queue: &str) -> Method<Submission, Result<(), Refusal>> {
     Method::parse(format!("queue.{queue}.send")).expect("the name of a queue is valid and short")
@@ -33,6 +38,7 @@ pub(super) struct Submission {
     pub(super) items: Items,
     pub(super) hold: Option<HoldId>,
     pub(super) released: Option<HoldId>,
+    pub(super) options: Option<Options>,
 }
 
 #[derive(Debug, Serialize, Deserialize, Message)]
@@ -44,6 +50,30 @@ pub(super) enum Refusal {
     Full,
     /// The queue may have stored the messages.
     Unconfirmed,
+    /// This and the following variants respond only to options.
+    Duplicate,
+    TooManyDelayed,
+    Unsupported,
+}
+
+impl Submission {
+    fn new(section: &SectionKey, command: Command) -> Self {
+        let empty =
+            Self { section: section.key().clone(), items: Items::default(), hold: None, released: None, options: None };
+        let (submission, source) = match command {
+            Command::Append { items, source } => (Self { items, ..empty }, source),
+            Command::AppendWith { items, source, options } => {
+                let section = format!("{section}{WITH_OPTIONS}").into();
+                (Self { section, items, options: Some(options), ..empty }, source)
+            }
+            Command::Release(hold) => return Self { released: Some(hold), ..empty },
+            _ => unreachable!("a guest only sends"),
+        };
+        match source {
+            Source::Outbox { hold, released } => Self { hold: Some(hold), released, ..submission },
+            Source::Sender | Source::Handler => submission,
+        }
+    }
 }
 
 impl Refusal {
@@ -52,6 +82,9 @@ impl Refusal {
         match self {
             Self::Invalid(reason) => CallError::Refused { method, reason, is_permanent: true }.into(),
             Self::Later(reason) => CallError::Refused { method, reason, is_permanent: false }.into(),
+            Self::Duplicate => unreachable!("it is a success"),
+            Self::TooManyDelayed => QueueError::TooManyDelayed(queue.to_owned()),
+            Self::Unsupported => QueueError::Unsupported,
             Self::Full => QueueError::Full { queue: queue.to_owned(), slowest: None },
             Self::Unconfirmed => {
                 CallError::Aborted { method, reason: "the queue has not responded to the gate".to_owned() }.into()
@@ -68,19 +101,13 @@ pub(super) async fn send(
     section: &SectionKey,
     command: Command,
     timeout: Duration,
-) -> Result<(), QueueError> {
-    let (items, hold, released) = match command {
-        Command::Append { items, source: Source::Outbox { hold, released } } => (items, Some(hold), released),
-        Command::Append { items, .. } => (items, None, None),
-        Command::Release(hold) => (Items::default(), None, Some(hold)),
-        _ => unreachable!("a guest only sends"),
-    };
-    let submission = Submission { section: section.key().clone(), items, hold, released };
+) -> Result<Reply, QueueError> {
+    let submission = Submission::new(section, command);
     let node = || node.upgrade().ok_or_else(QueueError::shutdown);
     let mut started = Instant::now();
     let slots = node()?.extension(|| Slots(Semaphore::new(MAX_REQUESTS)));
     let slot;
-    if hold.or(released).is_some() {
+    if submission.hold.or(submission.released).is_some() {
         // An outbox has no deadline. With only the rest of its time, a batch would use up the rate and then time out.
         slot = Ok(slots.0.acquire().await);
         started = Instant::now();
@@ -95,7 +122,11 @@ pub(super) async fn send(
     loop {
         let call = node()?.call(GATE, method(section.queue()), submission.clone());
         let error = match call.timeout(timeout.saturating_sub(started.elapsed())).await {
-            Ok(Ok(())) => return Ok(()),
+            Ok(Ok(())) => return Ok(Reply::Done),
+            Ok(Err(Refusal::Duplicate)) => return Ok(Reply::Duplicate),
+            Ok(Err(Refusal::Invalid(reason))) if submission.options.is_some() && reason.contains(MALFORMED) => {
+                QueueError::Unsupported
+            }
             Ok(Err(refusal)) => refusal.into_error(section.queue()),
             Err(error @ CallError::Disconnected(_)) if started.elapsed() < timeout => {
                 lost = Some(error.into());

@@ -103,6 +103,13 @@ pub(super) fn decode<T: Message>(envelope: &Envelope, node: Option<&Node>) -> Re
     as_stored(|| node.map_or_else(|| envelope.decode(), |node| envelope.decode_on(node)))
 }
 
+pub(super) fn check_key(key: &Key) -> Result<(), QueueError> {
+    if key.len() > MAX_KEY_LEN {
+        return Err(QueueError::InvalidKey(ParseError::TooLong { len: key.len(), max: MAX_KEY_LEN }));
+    }
+    Ok(())
+}
+
 impl Item {
     /// Returns an item with a random id in the current trace, and its section.
     pub(super) fn encode<T: Message>(
@@ -122,9 +129,7 @@ impl Item {
     }
 
     fn new(key: Key, envelope: Envelope, node: Option<&Node>) -> Result<Self, QueueError> {
-        if key.len() > MAX_KEY_LEN {
-            return Err(QueueError::InvalidKey(ParseError::TooLong { len: key.len(), max: MAX_KEY_LEN }));
-        }
+        check_key(&key)?;
         let body = envelope.body().clone();
         let header = envelope.with_body(Bytes::new()).to_bytes();
         let overhead = key.len() + header.len() + ITEM_OVERHEAD + REQUEST_OVERHEAD;

@@ -1,8 +1,11 @@
-//! The argument of a handler.
+//! The argument and the error of a handler.
 
+use std::error::Error;
 use std::fmt;
+use std::time::Duration;
 
 use super::item::MessageId;
+use crate::error::explain;
 use crate::key::Key;
 
 /// One run of a message, which a worker passes to its handler.
@@ -16,7 +19,8 @@ pub struct Job<T> {
     /// Is the same in each run of the message, also after the retry of a dead letter. Use it to ignore repetitions.
     pub id: MessageId,
     /// Is at least 1, and is higher for each later message of the key in this queue. A receiver that stores the last one can
-    /// ignore repeated and late runs. A retried dead letter has a new position.
+    /// ignore repeated and late runs. A retried dead letter has a new position. **Positions repeat after a restore of
+    /// the store**, so prefer the `id`.
     pub position: u64,
     /// Number of this [attempt](super::Consumer::attempts), from 1. A run with the number 1 may also be a repetition.
     pub attempt: u32,
@@ -26,5 +30,57 @@ impl<T> Job<T> {
     /// Returns a job for a unit test of a handler. It has a random id, and its position and attempt are 1.
     pub fn for_test(key: impl fmt::Display, value: T) -> Self {
         Self { value, key: Key::format(&key), id: MessageId::random(), position: 1, attempt: 1 }
+    }
+}
+
+/// An error of a handler that decides on the next run. `?` converts any other error to an ordinary failed attempt.
+///
+/// Return it as it is, or in a `Box<dyn Error + Send + Sync>`. A host of 0.1.3 counts each one as an ordinary attempt.
+#[derive(Debug)]
+pub struct JobError(Decision);
+
+/// `JobError` itself cannot be an `Error`, because it converts from each one.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum Decision {
+    #[error("{0}")]
+    Retry(String),
+    #[error("{0}")]
+    Permanent(String),
+    #[error("the job runs again after {0:?}")]
+    RetryAfter(Duration),
+}
+
+impl JobError {
+    /// Fails this attempt, like any other error. It also takes a text, which `?` does not convert.
+    pub fn new(error: impl Into<Box<dyn Error + Send + Sync>>) -> Self {
+        Self(Decision::Retry(explain(&*error.into())))
+    }
+
+    /// Makes the message a [dead letter](super::DeadLetter) at once, also with `attempts(None)`.
+    pub fn permanent(error: impl Into<Box<dyn Error + Send + Sync>>) -> Self {
+        Self(Decision::Permanent(explain(&*error.into())))
+    }
+
+    /// Runs the message again after a delay, without using an attempt. Later messages of its key wait.
+    pub fn retry_after(delay: Duration) -> Self {
+        Self(Decision::RetryAfter(delay))
+    }
+}
+
+impl<E: Error + Send + Sync + 'static> From<E> for JobError {
+    fn from(error: E) -> Self {
+        Self::new(error)
+    }
+}
+
+impl From<JobError> for Box<dyn Error + Send + Sync> {
+    fn from(JobError(decision): JobError) -> Self {
+        Box::new(decision)
+    }
+}
+
+impl fmt::Display for JobError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
     }
 }

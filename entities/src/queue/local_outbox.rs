@@ -10,12 +10,10 @@ use distribute::{Bytes, Effect, Message, Node};
 use tokio::sync::{oneshot, watch};
 use tokio::time::Instant;
 
-use super::item::Item;
-use super::name::SectionKey;
 use super::outbox::{Outbox, Outgoing, within};
 use super::requests::Requests;
 use super::sending::Destination;
-use super::{OutboxStats, Queue, QueueError, Sending};
+use super::{OutboxStats, Queue, QueueError, RefusedMessage, Sending};
 use crate::BoxFuture;
 use crate::error::{StoreError, explain};
 use crate::store::{
@@ -145,7 +143,7 @@ impl LocalOutbox {
     }
 
     fn into_destination(self) -> Destination {
-        Destination::Outbox(Box::new(|section, item, timeout| Box::pin(self.store(section, item, timeout))))
+        Destination::Outbox(Box::new(|outgoing, timeout| Box::pin(self.store(outgoing, timeout))))
     }
 
     /// Waits until the outbox is empty, without a time limit. [`stats`](Self::stats) names the reason for a delay.
@@ -175,12 +173,27 @@ impl LocalOutbox {
         OutboxStats { error: end.or(stats.error), ..stats }
     }
 
-    async fn store(self, section: SectionKey, item: Item, timeout: Duration) -> Result<(), QueueError> {
+    /// Returns the messages that cannot be forwarded for a lasting reason, as far as the outbox has tried them since it was opened.
+    pub fn refused(&self) -> Vec<RefusedMessage> {
+        self.0.outbox.refused()
+    }
+
+    /// Deletes a refused message, so that the messages behind it continue. Does nothing if this outbox no longer has it.
+    ///
+    /// # Errors
+    /// [`QueueError::Store`] or [`QueueError::Displaced`].
+    ///
+    /// # Cancel safety
+    /// If the future is dropped, the message may still be deleted.
+    pub async fn delete_refused(&self, message: &RefusedMessage) -> Result<(), QueueError> {
+        self.0.outbox.delete_refused(message).await
+    }
+
+    async fn store(self, outgoing: Outgoing, timeout: Duration) -> Result<(), QueueError> {
         let Self(opened) = self;
-        let outgoing = Outgoing::one(section, item);
         opened.outbox.check(&outgoing, opened.store.dyn_max_write_size())?;
         let records = outgoing.into_records(SHARD, opened.epoch, opened.sequence.fetch_add(1, Ordering::Relaxed));
-        let writes = [RecordWrite { shard: SHARD, epoch: opened.epoch, state: None, records }];
+        let writes = [RecordWrite::without_state(SHARD, opened.epoch, records)];
         let running = opened.saves.subscribe();
         // In a task of its own, so that the message is also forwarded if the caller stops waiting.
         let saving = tokio::spawn(async move {

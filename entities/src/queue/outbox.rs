@@ -1,10 +1,12 @@
 //! Messages that are stored beside their sender, until their queues have them.
 //!
-//! Each message is a record. The records for one section are a *lane*, which has a task while it is not empty. Saves commit
-//! out of order, so that task keeps no cursor: it reads the first records, sends them, and removes exactly these.
+//! Each message is a record. The records for one section are a *lane*, which has a task while it is not empty. That task
+//! reads the first records whose keys have no obstacle, sends them, and removes exactly these.
 
 mod forwarder;
+mod obstacles;
 mod outgoing;
+mod reader;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,16 +18,16 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use self::forwarder::Forwarder;
+use self::obstacles::Obstacles;
+pub use self::obstacles::RefusedMessage;
 pub(crate) use self::outgoing::Outgoing;
+use self::outgoing::{DELAYED_PREFIX, PREFIX};
 use super::name::SectionKey;
 use super::requests::Requests;
 use super::{OutboxStats, QueueError, TARGET};
 use crate::error::{StoreError, explain};
 use crate::shards::Epochs;
-use crate::store::{DynStore, Record, RecordScan};
-
-/// Start of the names of all records.
-const PREFIX: &str = "outbox ";
+use crate::store::{DynStore, Record, RecordRemoval, RecordScan};
 
 /// Size of the records for one queue from which no more are accepted, in bytes.
 const MAX_SIZE: u64 = 64 << 20;
@@ -54,13 +56,37 @@ struct Lane {
     /// Size of the records by shard, and its sum. It can drift, but ends with the lane.
     sizes: BTreeMap<u16, u64>,
     size: u64,
-    /// Whether records were added since the start of the last read.
-    has_additions: bool,
+    /// The lowest [`order`] of the records that were added or unblocked since the start of the last read.
+    unread: Option<String>,
+    has_delayed: bool,
+    obstacles: Obstacles,
+    /// Whether all records wait behind obstacles.
+    is_blocked: bool,
+    /// Wakes the task of a blocked lane.
+    has_unread: Arc<Notify>,
     has_task: bool,
     error: Option<QueueError>,
 }
 
+/// Returns the part of a record's name that orders it within its lane.
+fn order(name: &str) -> &str {
+    name.splitn(3, ' ').nth(2).unwrap_or_default()
+}
+
 impl Lane {
+    fn read_from(&mut self, order: &str) {
+        if self.unread.as_deref().is_none_or(|unread| order < unread) {
+            self.unread = Some(order.to_owned());
+        }
+        if std::mem::take(&mut self.is_blocked) {
+            self.has_unread.notify_one();
+        }
+    }
+
+    fn error(&self) -> Option<&QueueError> {
+        self.error.as_ref().or_else(|| self.obstacles.first_error())
+    }
+
     fn remove(&mut self, shard: u16, size: u64) {
         let of_shard = self.sizes.entry(shard).or_default();
         let size = size.min(*of_shard);
@@ -112,6 +138,13 @@ impl Outbox {
         });
     }
 
+    /// Only the task of a lane may call this, because it alone removes the lane.
+    fn with_lane<T>(&self, section: &SectionKey, change: impl FnOnce(&mut Lane) -> T) -> T {
+        let mut result = None;
+        self.change(|lanes| result = lanes.get_mut(section).map(change));
+        result.expect("a lane stays while it has a task")
+    }
+
     /// Starts to forward records that the store has, or may have.
     pub(crate) fn on_added(&self, records: &[Record]) {
         self.change(|lanes| {
@@ -120,7 +153,8 @@ impl Outbox {
                 let lane = lanes.entry(section).or_default();
                 *lane.sizes.entry(record.shard).or_default() += record.value.len() as u64;
                 lane.size += record.value.len() as u64;
-                lane.has_additions = true;
+                lane.has_delayed |= record.name.starts_with(DELAYED_PREFIX);
+                lane.read_from(order(&record.name));
                 if !lane.has_task {
                     self.has_new_lanes.notify_one();
                 }
@@ -130,7 +164,7 @@ impl Outbox {
 
     pub(crate) fn stats(&self) -> OutboxStats {
         let lanes = self.lanes.borrow();
-        let error = lanes.values().find_map(|lane| lane.error.as_ref()).map(|error| explain(error));
+        let error = lanes.values().find_map(Lane::error).map(|error| explain(error));
         OutboxStats { size: lanes.values().map(|lane| lane.size).sum(), error }
     }
 
@@ -142,7 +176,11 @@ impl Outbox {
     /// messages.
     pub(crate) async fn flushed(&self) {
         if self.requests.is_online() {
-            let _ = self.lanes.subscribe().wait_for(|lanes| lanes.values().all(|lane| lane.error.is_some())).await;
+            let _ = self
+                .lanes
+                .subscribe()
+                .wait_for(|lanes| lanes.values().all(|lane| lane.error.is_some() || lane.is_blocked))
+                .await;
         }
     }
 
@@ -188,13 +226,32 @@ impl Outbox {
     }
 
     pub(super) async fn scan(&self, shards: Vec<u16>) -> Result<(), StoreError> {
-        let mut scan = RecordScan::new(shards, PREFIX);
+        // The start of both prefixes.
+        let mut scan = RecordScan::new(shards, PREFIX.trim_end());
         loop {
             let records = self.read(&scan).await?;
             let Some(last) = records.last() else { return Ok(()) };
             scan.continue_after(last);
             self.on_added(&records);
         }
+    }
+
+    async fn remove(&self, section: &SectionKey, records: &[&Record], epochs: &Epochs) -> Result<(), QueueError> {
+        let removal = |Record { shard, name, .. }: &&Record| RecordRemoval {
+            shard: *shard,
+            epoch: epochs.get(shard).copied().unwrap_or(0),
+            name: name.clone(),
+        };
+        let removals: Vec<_> = records.iter().map(removal).collect();
+        let passed = within(STORE_TIMEOUT, self.store.dyn_remove_records(self.kind, &removals)).await?;
+        if passed != vec![true; records.len()] {
+            return Err(QueueError::Displaced);
+        }
+        self.change(|lanes| {
+            let Some(lane) = lanes.get_mut(section) else { return };
+            records.iter().for_each(|record| lane.remove(record.shard, record.value.len() as u64));
+        });
+        Ok(())
     }
 
     async fn read(&self, scan: &RecordScan) -> Result<Vec<Record>, StoreError> {

@@ -1,10 +1,11 @@
-//! Messages between the hosts of queues and their senders, workers and tools. `docs/protocol.md` describes their order.
+//! Messages between the hosts of queues and their senders and tools. `docs/protocol.md` describes their order.
 #![allow(missing_docs, reason = "the public items are hidden")]
+
+pub(super) mod work;
 
 use std::ops::Range;
 use std::time::Duration;
 
-use distribute::rpc::RequestStream;
 use distribute::{Message, Method};
 use serde::{Deserialize, Serialize};
 
@@ -17,7 +18,6 @@ use crate::protocol::{Kept, Rejection};
 
 // Methods that start with `distribute.` share their limits with served stores, so waiting senders would delay leases.
 pub(super) const REQUEST: Method<Request, Result<Reply, Failure>> = Method::new("distribute-queues.request");
-pub(super) const WORK: Method<Open, ToWorker, RequestStream<FromWorker>> = Method::new("distribute-queues.work");
 
 /// Returns the sections of a host.
 pub const QUEUE_STATS: Method<(), Vec<SectionStats>> = Method::new("distribute.queues.stats");
@@ -26,11 +26,8 @@ pub const QUEUE_STATS: Method<(), Vec<SectionStats>> = Method::new("distribute.q
 pub const DEAD_LETTERS: Method<LetterRequest, Result<LetterPage, String>> =
     Method::new("distribute-queues.dead-letters");
 
-/// Maximum length of the text of a handler's error, in bytes.
-pub(super) const MAX_ERROR_LEN: usize = 1024;
-
-/// Maximum number of jobs in an offer.
-pub(super) const MAX_OFFER: usize = 256;
+/// Runs [`Command::Discard`]. Only hosts with `manage_dead_letters` serve it.
+pub const DISCARD: Method<DiscardRequest, Result<Discarded, String>> = Method::new("distribute-queues.discard");
 
 #[derive(Debug, Serialize, Deserialize, Message)]
 #[message(tag = "distribute.queues.request")]
@@ -39,7 +36,7 @@ pub(super) struct Request {
     pub(super) command: Kept<Command>,
 }
 
-/// All commands are idempotent.
+/// All commands are idempotent. A host of 0.1.3 cannot read the variants from `AppendWith` on.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) enum Command {
     /// Accepts all items or none.
@@ -61,6 +58,65 @@ pub(super) enum Command {
         /// The limit of the caller, in bytes.
         max_message_size: u64,
     },
+    AppendWith {
+        items: Items,
+        source: Source,
+        options: Options,
+    },
+    Discard(Discard),
+}
+
+impl Command {
+    /// Returns a command that each host can read, if the options allow it.
+    pub(super) fn append(items: Items, source: Source, options: Options) -> Self {
+        if options == Options::default() {
+            Self::Append { items, source }
+        } else {
+            Self::AppendWith { items, source, options }
+        }
+    }
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Options {
+    /// The delays of the first items.
+    pub(super) delays: Vec<Millis>,
+    /// Asks for [`Reply::Duplicate`]. The section remembers it like an id, so that a repetition of this request is no duplicate.
+    pub(super) receipt: Option<MessageId>,
+}
+
+/// One step in discarding the unfinished messages of a consumer.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Discard {
+    pub consumer: String,
+    /// `None` selects all keys.
+    pub key: Option<Key>,
+    pub step: DiscardStep,
+}
+
+/// Delayed messages are first, because they move to the backlog.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub enum DiscardStep {
+    #[default]
+    Start,
+    /// Continues after the record of this name.
+    Delayed(String),
+    /// Continues at this position.
+    Backlog(u64),
+}
+
+#[derive(Debug, Serialize, Deserialize, Message)]
+#[message(tag = "distribute.queues.discarded")]
+pub struct Discarded {
+    pub count: u64,
+    pub next: Option<DiscardStep>,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize, Message)]
+#[message(tag = "distribute.queues.discard-request")]
+pub struct DiscardRequest {
+    pub section: Key,
+    pub discard: Discard,
 }
 
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
@@ -91,6 +147,9 @@ pub(super) enum Reply {
     Stats(QueueStats),
     /// Only a listing has the items.
     Letters(LetterPage, Vec<Listed>),
+    /// Another request has stored the items.
+    Duplicate,
+    Discarded(Discarded),
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -115,6 +174,9 @@ pub(super) enum Failure {
     HasWorkers,
     /// A refusal of the store, or damage.
     Store(StoreError),
+    TooManyDelayed,
+    /// The consumer was removed after the start of the worker.
+    ConsumerRemoved,
 }
 
 impl Failure {
@@ -130,70 +192,6 @@ impl Failure {
             StoreError::Unavailable(_) => Self::Rejected(Rejection::Unavailable(error.to_string())),
             error => Self::Store(error),
         }
-    }
-}
-
-#[derive(Clone, Debug, Serialize, Deserialize, Message)]
-#[message(tag = "distribute.queues.open")]
-pub(super) struct Open {
-    pub(super) section: Key,
-    pub(super) consumer: String,
-    pub(super) max_attempts: Option<u32>,
-    pub(super) max_message_size: u64,
-}
-
-#[derive(Debug, Serialize, Deserialize, Message)]
-#[message(tag = "distribute.queues.to-worker")]
-pub(super) enum ToWorker {
-    /// The first response.
-    Opened(Result<(), Failure>),
-    /// The only response if the section lacks the consumer.
-    NoConsumer,
-    /// Messages are ready. The worker responds with [`FromWorker::Take`] when it has room. One offer of each sort may be open.
-    Offer(Offer),
-    /// The response to that. It is empty if other workers were faster.
-    Jobs(Vec<Run>, Items),
-    /// The outcome of the job that ran alone is saved, so a crash no longer counts against it.
-    Settled,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum Offer {
-    UpTo(u32),
-    /// One message, beside which the worker runs no other.
-    Alone,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Run {
-    pub(super) position: Position,
-    pub(super) attempt: u32,
-}
-
-/// The regular end of these requests returns the remaining jobs. Any other end counts as a crash.
-#[derive(Debug, Serialize, Deserialize, Message)]
-#[message(tag = "distribute.queues.from-worker")]
-pub(super) enum FromWorker {
-    /// Accepts an offer, or a part of it.
-    Take(Offer),
-    Outcomes(Vec<(Position, Outcome)>),
-}
-
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) enum Outcome {
-    Done,
-    Failed(String),
-    Undecodable(String),
-}
-
-impl Outcome {
-    pub(super) fn shortened(mut self) -> Self {
-        if let Self::Failed(error) | Self::Undecodable(error) = &mut self
-            && let Some(end) = (0..=MAX_ERROR_LEN).rev().find(|end| error.is_char_boundary(*end))
-        {
-            *error = error[..end].to_owned();
-        }
-        self
     }
 }
 
@@ -233,12 +231,13 @@ pub struct LetterInfo {
 
 #[cfg(test)]
 mod tests {
+    use super::work::{FromWorker, REPORT, WORK};
     use super::*;
 
     #[test]
     fn messages_stay_compatible() {
         let of_nodes = distribute::message::Shapes::new().strict().method(REQUEST).method(WORK).message::<FromWorker>();
-        let shapes = of_nodes.method(QUEUE_STATS).method(DEAD_LETTERS);
+        let shapes = of_nodes.method(QUEUE_STATS).method(DEAD_LETTERS).method(REPORT).method(DISCARD);
         shapes.check(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/queue-shapes.txt")).unwrap();
     }
 }

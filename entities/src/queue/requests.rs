@@ -9,7 +9,8 @@ use distribute::rpc::{RequestSender, ResponseStream};
 use distribute::{Effect, Node, NodeId};
 
 use super::name::SectionKey;
-use super::protocol::{Command, Failure, FromWorker, Open, REQUEST, Reply, Request, ToWorker, WORK};
+use super::protocol::work::{FromWorker, Open, ToWorker, WORK};
+use super::protocol::{Command, Failure, REQUEST, Reply, Request};
 use super::{KIND, QueueError, QueueStats};
 use crate::client::{Client, RawCall, Sending};
 use crate::error::StoreError;
@@ -24,7 +25,14 @@ const MIN_TIMEOUT: Duration = Duration::from_secs(15);
 /// Names the calls in errors.
 const NAME: &str = "queue";
 
-pub(super) type Streams = (RequestSender<FromWorker>, ResponseStream<ToWorker>);
+/// The call of a worker.
+pub(super) struct Streams {
+    pub(super) requests: RequestSender<FromWorker>,
+    pub(super) responses: ResponseStream<ToWorker>,
+    pub(super) host: NodeId,
+    /// Whether the host has 0.1.3, so that the jobs end with the call.
+    pub(super) is_old: bool,
+}
 
 /// Finds the sections for one node.
 #[derive(Clone)]
@@ -49,6 +57,10 @@ impl Requests {
         if self.is_of_guest() { node.is_ready() } else { node.groups().count(group(KIND)) > 0 }
     }
 
+    pub(super) fn hosts(&self) -> Vec<NodeId> {
+        self.0.hosts()
+    }
+
     pub(super) fn max_message_size(&self) -> u64 {
         self.node().upgrade().map_or(0, |node| node.config().max_message_size as u64)
     }
@@ -64,15 +76,20 @@ impl Requests {
         timeout: Duration,
     ) -> Result<Reply, QueueError> {
         #[cfg(feature = "guests")]
-        if self.is_of_guest() && matches!(command, Command::Append { .. } | Command::Release(_)) {
-            return Box::pin(super::guest::send(self.node(), section, command, timeout)).await.map(|()| Reply::Done);
+        if self.is_of_guest()
+            && matches!(command, Command::Append { .. } | Command::AppendWith { .. } | Command::Release(_))
+        {
+            return Box::pin(super::guest::send(self.node(), section, command, timeout)).await;
         }
         let command = Arc::new(command);
         let send = |node: &Node, host: &NodeId, timeout| {
             let request = Request { section: section.key().clone(), command: Kept(command.clone()) };
             node.call(host, REQUEST, request).timeout(timeout).into_future()
         };
-        self.run(section, timeout, send).await
+        match self.run(section, timeout, send).await {
+            Err(QueueError::Call(CallError::Incompatible { .. })) => Err(QueueError::Unsupported),
+            result => result,
+        }
     }
 
     // These two are boxed, so that they are compiled once and not for each type.
@@ -122,13 +139,13 @@ impl Requests {
     pub(super) async fn open(
         &self,
         section: &SectionKey,
-        open: &Open,
+        open: &(impl Fn() -> Open + Sync),
         timeout: Duration,
     ) -> Result<Streams, QueueError> {
         if let Some(streams) = self.attach(section, open, timeout).await? {
             return Ok(streams);
         }
-        let create = self.admit_consumer(section.queue(), open.consumer.clone()).await?;
+        let create = self.admit_consumer(section.queue(), open().consumer).await?;
         self.ask(section, create, timeout).await?;
         self.attach(section, open, timeout).await?.ok_or_else(|| unexpected_response().into())
     }
@@ -136,16 +153,19 @@ impl Requests {
     async fn attach(
         &self,
         section: &SectionKey,
-        open: &Open,
+        open: &(impl Fn() -> Open + Sync),
         timeout: Duration,
     ) -> Result<Option<Streams>, QueueError> {
         let send = |node: &Node, host: &NodeId, timeout| {
-            let call = node.call_bidi_stream(host, WORK, open.clone()).start_timeout(timeout);
+            let call = node.call_bidi_stream(host, WORK, open()).start_timeout(timeout);
+            let host = host.clone();
             async move {
                 let (requests, mut responses) = call.await?;
                 let first = tokio::time::timeout(timeout, responses.next()).await;
+                let streams = |is_old| Some(Streams { requests, responses, host, is_old });
                 match first.map_err(|_| CallError::Timeout(timeout))?.transpose()? {
-                    Some(ToWorker::Opened(opened)) => Ok(opened.map(|()| Some((requests, responses)))),
+                    Some(ToWorker::Joined) => Ok(Ok(streams(false))),
+                    Some(ToWorker::Opened(opened)) => Ok(opened.map(|()| streams(true))),
                     Some(ToWorker::NoConsumer) => Ok(Ok(None)),
                     _ => Err(unexpected_response()),
                 }
@@ -196,6 +216,8 @@ impl<S, R> SectionCall<'_, S, R> {
             Err(Failure::Full { slowest }) => Err(QueueError::Full { queue: self.queue.to_owned(), slowest }),
             Err(Failure::TooManyConsumers(max)) => Err(QueueError::TooManyConsumers(max)),
             Err(Failure::HasWorkers) => Err(QueueError::HasWorkers),
+            Err(Failure::TooManyDelayed) => Err(QueueError::TooManyDelayed(self.queue.to_owned())),
+            Err(Failure::ConsumerRemoved) => Err(QueueError::ConsumerRemoved),
             Err(Failure::Store(error)) => Err(error.into()),
         };
         match lock(&self.result).insert(result) {

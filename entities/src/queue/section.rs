@@ -3,6 +3,8 @@
 //! Each change of the stored state is first a [`Draft`]. It takes effect with [`Section::commit`], after its save, so a
 //! refused save leaves no trace. One draft exists at a time, while workers continue to change the [`Window`]s.
 
+mod census;
+mod delayed;
 mod draft;
 mod ids;
 mod space;
@@ -13,14 +15,15 @@ mod window;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-pub(super) use self::draft::Draft;
+use self::census::Census;
+pub(super) use self::draft::{Draft, MAX_OBSOLETE};
 pub(super) use self::ids::Ids;
-pub(super) use self::window::{Departure, Window, WorkerId};
+pub(super) use self::window::{CallId, Departure, Presence, Terms, Window};
 use super::item::Item;
 use super::name::SectionKey;
-use super::protocol::{Failure, Source};
+use super::protocol::{Failure, Options, Source};
 use super::stats::{ConsumerStats, QueueStats};
-use super::stored::{Millis, Series, State, seal};
+use super::stored::{Annex, Millis, Series, State, seal};
 use crate::store::Record;
 
 pub(super) struct Section {
@@ -28,19 +31,58 @@ pub(super) struct Section {
     /// The stored state, apart from changes that need no save.
     state: State,
     ids: Ids,
+    /// Without the runs, which the windows have.
+    annex: Annex,
+    /// The newest annex in the store, with the name of its record.
+    stored_annex: Option<(String, Annex)>,
+    /// No delayed message is due before this time.
+    next_due: Option<Millis>,
+    census: Option<Census>,
     /// By the name of the consumer.
     pub(super) windows: BTreeMap<String, Window>,
 }
 
+/// The result of an append that has succeeded.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Appended {
+    /// Whether the draft has some of the items. Otherwise all are stored already.
+    pub(super) needs_save: bool,
+    /// Whether the items are from another request than the one with the receipt.
+    pub(super) is_duplicate: bool,
+}
+
 impl Section {
-    pub(super) fn new(key: SectionKey, state: State, ids: Ids, now: Millis) -> Self {
+    pub(super) fn new(key: SectionKey, state: State, ids: Ids, stored_annex: Option<(String, Annex)>) -> Self {
+        let mut annex = stored_annex.as_ref().map(|(_, annex)| annex.clone()).unwrap_or_default();
+        let runs = std::mem::take(&mut annex.runs);
         let end = state.log.positions.end;
-        let windows = state.consumers.iter().map(|(name, it)| (name.clone(), Window::resume(it, end, now))).collect();
-        Self { key, state, ids, windows }
+        let windows = state.consumers.iter().map(|(name, it)| (name.clone(), Window::resume(it, &runs, end))).collect();
+        let next_due = (state.saves > 0).then_some(0);
+        Self { key, state, ids, annex, stored_annex, next_due, census: None, windows }
     }
 
     pub(super) fn state(&self) -> &State {
         &self.state
+    }
+
+    pub(super) fn next_due(&self) -> Option<Millis> {
+        self.next_due
+    }
+
+    /// Returns whether messages are due, and no removal is about to make room for them.
+    pub(super) fn is_stuck_with_due(&self, now: Millis) -> bool {
+        self.next_due.is_some_and(|due| due <= now) && self.state.obsolete.is_empty()
+    }
+
+    pub(super) fn was_removed_after(&self, consumer: &str, time: Millis) -> bool {
+        self.annex.removed.iter().any(|(name, removed_at)| name == consumer && *removed_at > time)
+    }
+
+    /// Returns whether the section has neither work nor workers.
+    pub(super) fn is_unused(&self) -> bool {
+        let is_busy = |window: &Window| window.has_workers() || window.has_absent() || window.needs_save();
+        let is_empty = self.state.used() == 0 && self.annex.delayed.len == 0 && self.next_due.is_none();
+        is_empty && self.state.obsolete.is_empty() && !self.windows.values().any(is_busy)
     }
 
     /// Forgets the first obsolete records. No draft may exist.
@@ -50,7 +92,7 @@ impl Section {
 
     /// Starts the next save with the outcomes so far. It takes records until they have `room` bytes.
     pub(super) fn draft(&mut self, now: Millis, room: usize, has_dead_letters: bool) -> Draft {
-        let mut draft = Draft::new(self.key.clone(), self.state.clone(), now, room);
+        let mut draft = Draft::new(self, now, room);
         for (name, window) in &mut self.windows {
             window.handle_timeout(now);
             let mut dead = 0;
@@ -64,51 +106,86 @@ impl Section {
             draft.needs_save |= window.needs_save();
             let checkpoint = window.checkpoint(dead, draft.state.consumers.get_mut(name).expect("it has a window"));
             draft.checkpoints.insert(name.clone(), checkpoint);
+            draft.annex.runs.extend(window.runs());
         }
         draft.unpin();
         draft
     }
 
-    /// Adds the items that are no repetitions. Returns false if all are already stored.
-    pub(super) fn append(&self, draft: &mut Draft, items: &[Item], source: Source) -> Result<bool, Failure> {
+    /// Adds the items that are no repetitions.
+    pub(super) fn append(
+        &self,
+        draft: &mut Draft,
+        items: &[Item],
+        source: Source,
+        options: &Options,
+        now: Millis,
+    ) -> Result<Appended, Failure> {
         if let Source::Outbox { released: Some(released), .. } = source {
             draft.state.ids.release(released);
         }
-        let unknown: Vec<_> = items.iter().filter(|item| !self.ids.contains(item.id)).collect();
-        if unknown.iter().all(|item| draft.ids.contains(&item.id)) {
-            return Ok(!unknown.is_empty());
+        let delays = options.delays.iter().copied().chain(std::iter::repeat(0));
+        let unknown: Vec<_> = items.iter().zip(delays).filter(|(item, _)| !self.ids.contains(item.id)).collect();
+        if unknown.iter().all(|(item, _)| draft.ids.contains(&item.id)) {
+            let is_duplicate = options.receipt.is_some_and(|id| !self.ids.contains(id) && !draft.ids.contains(&id));
+            return Ok(Appended { needs_save: !unknown.is_empty(), is_duplicate });
         }
-        if draft.state.is_full_for(source) {
+        if !self.has_space(&draft.state, items, source) {
             return Err(Failure::Full { slowest: draft.state.slowest_consumer() });
         }
+        if unknown.iter().any(|(_, delay)| *delay > 0) && !draft.has_space_for_delayed() {
+            return Err(Failure::TooManyDelayed);
+        }
         let first_page = draft.state.ids.next_page();
-        for item in unknown {
-            if draft.ids.insert(item.id) {
-                draft.state.ids.newest.push(item.id);
-                draft.add_message(item.clone(), None);
+        for (item, delay) in unknown {
+            match draft.add_id(item.id) {
+                true if delay > 0 => draft.add_delayed(item.clone(), delay, now),
+                true => draft.add_message(item.clone(), None),
+                false => {}
             }
+        }
+        if let Some(receipt) = options.receipt.filter(|id| !self.ids.contains(*id)) {
+            draft.add_id(receipt);
         }
         if let Source::Outbox { hold, .. } = source {
             draft.state.ids.hold(hold, first_page, draft.state.time);
         }
-        Ok(true)
+        Ok(Appended { needs_save: true, is_duplicate: false })
     }
 
     /// Completes a draft, and returns its encoded state and its records.
     pub(super) fn seal(&self, draft: &mut Draft) -> (distribute::Bytes, Vec<Record>) {
-        let Draft { state, chunks, id_pages, dead_letters, .. } = draft;
+        let Draft { state, chunks, id_pages, dead_letters, delayed, .. } = draft;
         state.saves += 1;
         *id_pages = state.ids.take_full_pages(state.time);
         state.obsolete.extend(self.ids.unneeded(&state.ids).map(|page| Series::Ids.name(&self.key, page)));
         let mut records = std::mem::take(dead_letters);
         records.extend(chunks.iter().map(|chunk| Series::Chunks.record(&self.key, chunk.positions().end - 1, chunk)));
         records.extend(id_pages.iter().map(|page| Series::Ids.record(&self.key, page.number, page)));
+        records.extend(delayed.iter().map(|message| message.record(&self.key)));
         (seal(self.key.key(), state), records)
     }
 
-    /// Applies a draft that is saved, or that needs no save.
-    pub(super) fn commit(&mut self, draft: Draft, now: Millis) {
-        let Draft { state, chunks, ids, id_pages, checkpoints, needs_save, .. } = draft;
+    /// Returns the annex of a sealed draft, unless the store has an equal one.
+    pub(super) fn changed_annex(&self, draft: &Draft) -> Option<Record> {
+        (!self.has_stored(&draft.annex)).then(|| Series::Annexes.record(&self.key, draft.state.saves, &draft.annex))
+    }
+
+    fn has_stored(&self, annex: &Annex) -> bool {
+        self.stored_annex.as_ref().map_or_else(|| *annex == Annex::default(), |(_, stored)| stored == annex)
+    }
+
+    /// Applies a draft that is saved, or that needs no save. `annex_name` is present if the save had the annex.
+    pub(super) fn commit(&mut self, draft: Draft, annex_name: Option<String>, now: Millis) {
+        let Draft { mut state, mut annex, next_due, chunks, ids, id_pages, checkpoints, needs_save, .. } = draft;
+        if let Some(name) = annex_name {
+            let replaced = self.stored_annex.replace((name, annex.clone()));
+            state.obsolete.extend(replaced.map(|(name, _)| name));
+        }
+        let has_annex = self.has_stored(&annex);
+        annex.runs.clear();
+        self.annex = annex;
+        self.next_due = next_due;
         if needs_save {
             self.ids.on_saved(&state.ids, ids, id_pages);
         }
@@ -116,7 +193,7 @@ impl Section {
         for (name, progress) in &state.consumers {
             let window = self.windows.entry(name.clone()).or_insert_with(|| Window::new(progress));
             if let Some(checkpoint) = checkpoints.get(name) {
-                window.on_saved(*checkpoint, now);
+                window.on_saved(*checkpoint, has_annex, now);
             }
             if chunks.first().is_some_and(|chunk| window.wanted(state.log.positions.end) == Some(chunk.first)) {
                 window.load(&chunks, now);
@@ -139,9 +216,10 @@ impl Section {
         QueueStats {
             name: self.key.queue().to_owned(),
             retained: state.log.common.len,
+            delayed: self.annex.delayed.len,
             size: state.used(),
             max_size: state.max_size,
-            is_full: state.is_full_for(Source::Sender),
+            is_full: state.is_crowded_for(Source::Sender),
             retention: Duration::from_millis(state.retention),
             error: None,
             consumers: consumers.collect(),

@@ -8,14 +8,16 @@ use distribute::Message;
 
 use super::item::{Item, Items, MessageId};
 use super::name::SectionKey;
-use super::protocol::{Command, Source};
+use super::outbox::Outgoing;
+use super::protocol::{Command, Options, Reply, Source};
 use super::requests::Requests;
+use super::stored::delay_millis;
 use super::{Queue, QueueError};
 use crate::BoxFuture;
 use crate::context::IN_JOB;
 
-/// Stores an item within a timeout.
-type Save = dyn FnOnce(SectionKey, Item, Duration) -> BoxFuture<'static, Result<(), QueueError>> + Send + Sync;
+/// Stores a message within a timeout.
+type Save = dyn FnOnce(Outgoing, Duration) -> BoxFuture<'static, Result<(), QueueError>> + Send + Sync;
 
 pub(super) enum Destination {
     Queue,
@@ -37,6 +39,7 @@ pub struct Sending {
     requests: Requests,
     destination: Destination,
     message: Result<(SectionKey, Item), QueueError>,
+    delay: Duration,
     timeout: Duration,
 }
 
@@ -49,7 +52,13 @@ impl Sending {
         message: &T,
     ) -> Self {
         let message = Item::encode(queue, key, message, requests.node().upgrade().as_ref());
-        Self { requests: requests.clone(), destination, message, timeout: requests.default_timeout() }
+        Self {
+            requests: requests.clone(),
+            destination,
+            message,
+            delay: Duration::ZERO,
+            timeout: requests.default_timeout(),
+        }
     }
 
     /// Names the message, for example by the number of an order. The default is a random id.
@@ -70,14 +79,45 @@ impl Sending {
         self
     }
 
-    async fn send(self) -> Result<(), QueueError> {
+    /// Keeps the message from the consumers for this time, at most 100 years. It is stored at once.
+    ///
+    /// **When it is due, it goes behind the messages that its key has then.** It thus holds up no later message, and messages with
+    /// the same delay keep their order. Time in an outbox counts, by the clock of the sender.
+    ///
+    /// The send fails with [`QueueError::TooManyDelayed`], or with [`QueueError::Unsupported`] if the host or the gate has 0.1.3.
+    /// An outbox keeps such a message as [refused](super::LocalOutbox::refused).
+    pub fn delay(mut self, delay: Duration) -> Self {
+        self.delay = delay;
+        self
+    }
+
+    /// Sends the message, and returns false if an earlier send has stored its [`id`](Self::id). The message takes two of the
+    /// remembered ids.
+    ///
+    /// # Errors
+    /// Those of a plain send, and [`QueueError::Unsupported`] if the host or the gate has 0.1.3. An outbox does not know the ids
+    /// of a queue, so it fails with [`QueueError::InvalidSetting`].
+    ///
+    /// # Cancel safety
+    /// If the future is dropped, the message may still be stored.
+    pub async fn if_new(self) -> Result<bool, QueueError> {
+        if matches!(self.destination, Destination::Outbox(_)) {
+            return Err(QueueError::InvalidSetting("an outbox cannot recognize a duplicate; omit `if_new`"));
+        }
+        let reply = Box::pin(self.send(Some(MessageId::random()))).await?;
+        Ok(!matches!(reply, Reply::Duplicate))
+    }
+
+    async fn send(self, receipt: Option<MessageId>) -> Result<Reply, QueueError> {
         let (section, item) = self.message?;
         let item = item.in_current_trace();
         if let Destination::Outbox(save) = self.destination {
-            return save(section, item, self.timeout).await;
+            return save(Outgoing::one(section, item, self.delay), self.timeout).await.map(|()| Reply::Done);
         }
         let source = if IN_JOB.try_with(|()| ()).is_ok() { Source::Handler } else { Source::Sender };
-        self.requests.ask(&section, Command::Append { items: Items(vec![item]), source }, self.timeout).await.map(drop)
+        let delays = if self.delay.is_zero() { Vec::new() } else { vec![delay_millis(self.delay)] };
+        let command = Command::append(Items(vec![item]), source, Options { delays, receipt });
+        self.requests.ask(&section, command, self.timeout).await
     }
 }
 
@@ -86,7 +126,7 @@ impl IntoFuture for Sending {
     type IntoFuture = Pin<Box<dyn Future<Output = Self::Output> + Send>>;
 
     fn into_future(self) -> Self::IntoFuture {
-        Box::pin(self.send())
+        Box::pin(async { self.send(None).await.map(drop) })
     }
 }
 

@@ -4,19 +4,26 @@
 //! |---|---|
 //! | this one | starts the task of each section, and passes requests to it |
 //! | `task` | loads a section, and runs its saves and reads one at a time |
-//! | `commands` | adds requests to the next save |
+//! | `commands`, `discards` | add requests to the next save |
+//! | `upkeep` | reads messages for the workers, appends delayed ones, and sweeps |
 //! | `worker_call` | exchanges jobs and outcomes with one worker, also during a save |
+//! | `absence` | handles the workers that have jobs and no call |
 
+mod absence;
 mod commands;
+mod discards;
 mod hosting;
 #[cfg(feature = "metrics")]
 mod metrics;
 mod reads;
 mod shared;
 mod task;
+mod tool;
+mod upkeep;
 mod worker_call;
 
 use std::collections::BTreeMap;
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
@@ -32,18 +39,20 @@ use self::shared::Shared;
 use self::task::{Input, Task};
 use super::item::PAGE_LEN;
 use super::name::{SectionKey, check_name};
-use super::protocol::{
-    Command, DEAD_LETTERS, Failure, LetterRequest, QUEUE_STATS, REQUEST, Reply, Request, SectionStats, WORK,
-};
+use super::protocol::work::{REPORT, WORK};
+use super::protocol::{Command, Failure, QUEUE_STATS, REQUEST, Reply, Request, SectionStats};
 use super::worker::Workers;
 use crate::error::StoreError;
 use crate::lock;
 use crate::protocol::Rejection;
-use crate::shards::{Shards, ShardsSlot};
+use crate::shards::{Epochs, Shards, ShardsSlot, WarningLimit};
 use crate::store::{BATCH_SIZE, KeyScan};
 
-/// Maximum number of sections on one host.
+/// Maximum number of sections in the memory of one host. At the limit, the unused ones end.
 const MAX_SECTIONS: usize = 65_536;
+
+/// Time after which such sections are loaded again, to remove their finished messages.
+const REVISIT_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// Number of requests in the channel of a section. Further ones wait, within the node's limit of handlers.
 const MAX_INPUTS: usize = 4096;
@@ -58,6 +67,11 @@ pub(super) struct Server {
     sections: Mutex<BTreeMap<SectionKey, Handle>>,
     /// Notifies all sections that the store has no space.
     store_full: watch::Sender<()>,
+    /// Asks the unused sections to end.
+    host_full: watch::Sender<()>,
+    host_full_rate: WarningLimit,
+    /// Whether the host reaches neither its store nor all other hosts.
+    is_cut_off: AtomicBool,
 }
 
 #[derive(Clone)]
@@ -79,6 +93,9 @@ impl Server {
         let work = node.handle_bidi_stream(WORK, move |open, requests, responses| {
             worker_call::serve(server.clone(), open, requests, responses)
         })?;
+        let server = self.clone();
+        let reports = node.handle(REPORT, move |report| server.clone().on_report(report))?;
+        serve_until_drained(&reports);
         serve_until_drained(&requests);
         serve_until_drained(&work);
         if node.config().inspection {
@@ -86,25 +103,6 @@ impl Server {
             node.handle(QUEUE_STATS, move |()| std::future::ready(server.stats()))?;
         }
         Ok(())
-    }
-
-    fn serve_dead_letters(self: Arc<Self>, node: &Node) -> Result<(), RegistryError> {
-        let handler = move |LetterRequest { section, consumer, positions, action }| {
-            let section = self.section(&section);
-            let command = Arc::new(Command::Letters { consumer, positions, action, max_message_size: u64::MAX });
-            async move {
-                match async { section?.ask(command).await }.await {
-                    Ok(Reply::Letters(page, _)) => Ok(page),
-                    Ok(_) => unreachable!("the command returns a page"),
-                    Err(Failure::Store(error)) => Err(error.to_string()),
-                    Err(Failure::Rejected(Rejection::Unavailable(reason) | Rejection::Refused { reason, .. })) => {
-                        Err(reason)
-                    }
-                    Err(_) => Err("a part of the queue is moving to another host".to_owned()),
-                }
-            }
-        };
-        node.handle(DEAD_LETTERS, handler).map(drop)
     }
 
     /// Returns a section of this host, and starts its task if necessary. A closing section still accepts messages.
@@ -119,7 +117,10 @@ impl Server {
         }
         let owned = owned.ok_or(Failure::MOVED)?;
         if sections.len() >= MAX_SECTIONS {
-            return Err(Failure::Rejected(Rejection::Overloaded));
+            if self.host_full_rate.allows(host.clock.now()) {
+                self.host_full.send_replace(());
+            }
+            return Err(Failure::Rejected(Rejection::NoRoom));
         }
         let (inputs, receiver) = mpsc::channel(MAX_INPUTS);
         let handle = Handle { epoch: owned.epoch(), inputs, shared: Arc::new(Shared::new(key.clone(), host)) };
@@ -143,7 +144,7 @@ impl Server {
         sections.iter().filter_map(stats).collect()
     }
 
-    /// Ends the deliveries after the jobs of this node, which a move would drop. The jobs of other nodes may call this one, so
+    /// Ends the deliveries after the jobs of this node, whose outcomes need a host. The jobs of other nodes may call this one, so
     /// they finish before it rejects calls.
     async fn finish_jobs(&self, host: &Shards, workers: &Workers, duty: Duty) {
         let deadline = duty.due().await;
@@ -159,25 +160,44 @@ impl Server {
 
     /// Starts the sections of each gained shard, so that they show their backlogs and remove finished messages.
     async fn follow_shards(self: &Arc<Self>, host: &Shards) {
-        let mut epochs = host.epochs();
+        let mut changes = host.epochs();
+        let mut host_full = self.host_full.subscribe();
+        let mut started = Epochs::new();
         loop {
-            epochs.mark_unchanged();
-            if self.start_stored_sections(host).await.is_err() {
+            let epochs = changes.borrow_and_update().clone();
+            if self.start_stored_sections(host, |shard| epochs.get(&shard) != started.get(&shard)).await.is_err() {
                 sleep(RETRY_DELAY).await;
-            } else if epochs.changed().await.is_err() {
-                return;
+                continue;
+            }
+            started = epochs;
+            let revisit = async {
+                sleep(REVISIT_INTERVAL).await;
+                host_full.changed().await
+            };
+            tokio::select! {
+                biased;
+                Ok(()) = changes.changed() => {}
+                _ = revisit => started.clear(),
             }
         }
     }
 
-    async fn start_stored_sections(self: &Arc<Self>, host: &Shards) -> Result<(), StoreError> {
+    async fn start_stored_sections(
+        self: &Arc<Self>,
+        host: &Shards,
+        is_new: impl Fn(u16) -> bool,
+    ) -> Result<(), StoreError> {
         let mut scan = KeyScan::new("");
         loop {
             let keys = host.scan_keys(&scan).await?;
             let Some(last) = keys.last() else { return Ok(()) };
             scan.continue_after(last);
-            // It fails for the sections of other hosts.
-            keys.iter().for_each(|key| drop(self.section(key)));
+            for key in keys.iter().filter(|key| is_new(key.shard())) {
+                // It also fails for the sections of other hosts.
+                while matches!(self.section(key), Err(Failure::Rejected(Rejection::NoRoom))) {
+                    sleep(RETRY_DELAY).await;
+                }
+            }
         }
     }
 }
@@ -197,7 +217,7 @@ impl Handle {
 
 fn check_command(section: &SectionKey, command: &Command) -> Result<(), Failure> {
     match command {
-        Command::Append { items, .. } => {
+        Command::Append { items, .. } | Command::AppendWith { items, .. } => {
             let is_small = items.0.len() <= PAGE_LEN && items.size() <= BATCH_SIZE / 2;
             let are_valid =
                 items.0.iter().all(|item| item.is_valid() && SectionKey::of(section.queue(), &item.key) == *section);

@@ -25,6 +25,9 @@ pub struct QueueStats {
     pub error: Option<String>,
     /// The consumers, by name.
     pub consumers: BTreeMap<String, ConsumerStats>,
+    /// Messages whose [delay](super::Sending::delay) has not ended. They are in no backlog yet.
+    #[serde(default)]
+    pub delayed: u64,
 }
 
 /// State of a consumer.
@@ -45,6 +48,12 @@ pub struct ConsumerStats {
     pub dead_letters: u64,
     /// The error of a recent run, while the backlog has failed messages.
     pub error: Option<String>,
+    /// How many of the 16 sections have no connected worker. While there are `workers`, these cannot reach a host.
+    #[serde(default)]
+    pub sections_without_workers: u64,
+    /// Runs that have ended without a result, because their worker has stopped or was lost. Failed attempts do not count.
+    #[serde(default)]
+    pub repeated_runs: u64,
 }
 
 /// The messages that the entities of a host, or a [`LocalOutbox`](super::LocalOutbox), have stored but not forwarded yet.
@@ -63,6 +72,7 @@ impl QueueStats {
     pub fn merge(&mut self, other: Self) {
         self.name = other.name;
         self.retained = self.retained.saturating_add(other.retained);
+        self.delayed = self.delayed.saturating_add(other.delayed);
         self.size = self.size.saturating_add(other.size);
         self.max_size = self.max_size.max(other.max_size);
         self.is_full |= other.is_full;
@@ -81,6 +91,8 @@ impl ConsumerStats {
         self.oldest_age = self.oldest_age.max(other.oldest_age);
         self.running = self.running.saturating_add(other.running);
         self.workers = self.workers.max(other.workers);
+        self.sections_without_workers += u64::from(other.workers == 0);
+        self.repeated_runs = self.repeated_runs.saturating_add(other.repeated_runs);
         self.dead_letters = self.dead_letters.saturating_add(other.dead_letters);
         self.error = self.error.take().or(other.error);
     }

@@ -6,17 +6,23 @@
 //! | that key, ` messages ` and the last position | [`Chunk`] |
 //! | that key, ` ids ` and a number | [`IdPage`] |
 //! | that key, ` dead `, the id of the consumer, a space and the position | [`Dead`] |
+//! | that key, ` annex ` and the number of its save | [`Annex`] |
+//! | that key, ` later `, and time, save, index and number of exempt consumers, with spaces between them | [`Delayed`] |
 //! | in the kind of the sender: `outbox `, that key, and epoch, sequence, index and shard, each after a space | [`Item`] |
+//! | the same with `outbox-later ` | [`DelayedItem`] |
+//!
+//! Hosts and outboxes of 0.1.3 ignore and keep the annex and both sorts of delayed messages.
 //!
 //! Numbers in names are hexadecimal. A value is an `Envelope` without a shape, followed by the first 16 bytes of the SHA-256 of
 //! its name and that envelope. Fields are read by position, so each edit needs a new version of its type.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
+use std::time::{Duration, SystemTime};
 
 use distribute::__companion::as_stored;
 use distribute::message::Envelope;
-use distribute::{Bytes, Message};
+use distribute::{Bytes, Message, NodeId};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
@@ -30,6 +36,22 @@ pub(super) type Position = u64;
 
 /// Milliseconds. Times count from 1970, by the clock of the section.
 pub(super) type Millis = u64;
+
+/// Longest delay, so that no sum of times overflows: a hundred years.
+pub(super) const MAX_DELAY: Millis = 100 * 365 * 24 * 3600 * 1000;
+
+/// Rounds up, so that no delay ends early.
+pub(super) fn delay_millis(delay: Duration) -> Millis {
+    delay.as_nanos().div_ceil(1_000_000).min(MAX_DELAY.into()) as Millis
+}
+
+/// Returns the time of the system. In a test, it advances with the virtual time of tokio.
+pub(super) fn system_time() -> Millis {
+    let real = std::time::Instant::now();
+    let of_tokio = tokio::time::Instant::now().into_std();
+    let time = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default() + of_tokio.saturating_duration_since(real);
+    time.saturating_sub(real.saturating_duration_since(of_tokio)).as_millis() as Millis
+}
 
 #[derive(Clone, Debug, Serialize, Deserialize, Message)]
 #[message(tag = "section")]
@@ -110,13 +132,22 @@ impl Amount {
     }
 
     pub(super) fn remove(&mut self, size: usize) {
-        self.len = self.len.checked_sub(1).expect("a message is removed once");
-        self.size = self.size.checked_sub(size as u64).expect("a message keeps its size");
+        self.remove_all(Self { len: 1, size: size as u64 });
+    }
+
+    pub(super) fn add_all(&mut self, other: Self) {
+        self.len += other.len;
+        self.size += other.size;
+    }
+
+    pub(super) fn remove_all(&mut self, other: Self) {
+        self.len = self.len.checked_sub(other.len).expect("a message is removed once");
+        self.size = self.size.checked_sub(other.size).expect("a message keeps its size");
     }
 }
 
 /// Distinguishes a consumer from a removed one of the same name.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct ConsumerId(pub(super) u64);
 
 /// A consumer in one section.
@@ -137,7 +168,7 @@ pub(super) struct Progress {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Note {
     pub(super) attempts: u32,
-    /// Runs in a row that have lost their worker or host.
+    /// Runs in a row that have lost their worker. A suspect that does not run alone has its current run counted in advance.
     pub(super) crashes: u8,
     /// Whether it runs, so that the next host counts a crash.
     pub(super) is_marked: bool,
@@ -208,12 +239,91 @@ impl Dead {
     }
 }
 
+/// The data of a section for which its [`State`] has no fields. The newest annex applies.
+///
+/// A full store or a host of 0.1.3 leaves it outdated, so no message may depend on it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Message)]
+#[message(tag = "annex")]
+pub(super) struct Annex {
+    pub(super) runs: Vec<Runs>,
+    pub(super) delayed: Amount,
+    /// Each [`Pinned`] below this position may stand for several chunks.
+    pub(super) merged_below: Position,
+    /// The last removed consumers, with the times of their removal.
+    pub(super) removed: Vec<(String, Millis)>,
+}
+
+/// The jobs of one consumer.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Runs {
+    pub(super) consumer: ConsumerId,
+    /// Number of the runs that have ended without a result.
+    pub(super) repeated: u64,
+    /// The workers for which the next host waits.
+    pub(super) holders: Vec<StoredHolder>,
+}
+
+/// Identifies a worker in all its calls.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(super) struct WorkerId(pub(super) MessageId);
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct StoredHolder {
+    pub(super) id: WorkerId,
+    pub(super) node: NodeId,
+    pub(super) min_grace: Millis,
+    /// Its long runs, with their starts.
+    pub(super) marks: Vec<(Position, Millis)>,
+}
+
+/// A message that gets its position at a later time.
+#[derive(Clone, Debug, Serialize, Deserialize, Message)]
+#[message(tag = "delayed")]
+pub(super) struct Delayed {
+    pub(super) item: Item,
+    pub(super) due: Millis,
+    /// Number of its first save, and its index in that save.
+    pub(super) order: (u64, u64),
+    /// The consumers that have discarded it.
+    pub(super) exempt: Vec<ConsumerId>,
+}
+
+impl Delayed {
+    pub(super) fn name(&self, section: &SectionKey) -> String {
+        let (save, index) = self.order;
+        format!("{} {save:016x} {index:08x} {:x}", Series::Delayed.name(section, self.due), self.exempt.len())
+    }
+
+    pub(super) fn record(&self, section: &SectionKey) -> Record {
+        let name = self.name(section);
+        Record { shard: section.key().shard(), value: seal(&name, self), name }
+    }
+}
+
+/// A message with a delay in an outbox.
+#[derive(Clone, Debug, Serialize, Deserialize, Message)]
+#[message(tag = "delayed-item")]
+pub(super) struct DelayedItem {
+    pub(super) item: Item,
+    pub(super) delay: Delay,
+}
+
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(super) struct Delay {
+    /// By the clock of the sender.
+    pub(super) start: Millis,
+    pub(super) length: Millis,
+}
+
 /// The records of a section whose names differ only in a number.
 #[derive(Clone, Copy)]
 pub(super) enum Series {
     Chunks,
     Ids,
     Dead(ConsumerId),
+    Annexes,
+    /// The number is the time, and only the start of the name.
+    Delayed,
 }
 
 impl Series {
@@ -222,6 +332,8 @@ impl Series {
             Self::Chunks => format!("{section} messages {number:016x}"),
             Self::Ids => format!("{section} ids {number:016x}"),
             Self::Dead(ConsumerId(consumer)) => format!("{section} dead {consumer:x} {number:016x}"),
+            Self::Annexes => format!("{section} annex {number:016x}"),
+            Self::Delayed => format!("{section} later {number:016x}"),
         }
     }
 

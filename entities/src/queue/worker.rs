@@ -1,38 +1,42 @@
-//! A worker: one call to each section of its queue, and the room for jobs that these calls share.
+//! A worker: one task for each section of its queue, and the room for jobs that these tasks share.
+//!
+//! | file | work |
+//! |---|---|
+//! | `section` | the task: opens one call after another, and reports to any host between them |
+//! | `call` | takes jobs, and sends their outcomes |
+//! | `jobs` | keeps the jobs of the section until their outcomes are saved, or until their grace ends |
+//! | `job` | runs one handler |
+//! | `room` | limits the jobs that run together |
+//! | `stage` | follows the stop of the worker |
 
 mod call;
 mod job;
+mod jobs;
+mod room;
+mod section;
+mod stage;
 
 use std::error::Error;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use distribute::__companion::{Duty, Phase, add_duty};
-use distribute::Node;
 use distribute::error::CodecError;
 use distribute::message::Envelope;
-use tokio::sync::{Semaphore, mpsc, watch};
-use tokio::time::{Instant, sleep};
+use distribute::{Node, NodeId};
+use tokio::sync::{RwLock, mpsc, watch};
+use tokio::time::Instant;
 
-use self::call::Call;
+use self::room::Rooms;
+use super::item::MessageId;
 use super::name::SectionKey;
-use super::protocol::Open;
+use super::stored::WorkerId;
 use super::untyped::Untyped;
-use super::{Job, QueueError, TARGET};
-use crate::error::explain;
-use crate::{BoxFuture, lock};
+use super::{Job, QueueError};
+use crate::BoxFuture;
+use crate::shards::WarningLimit;
 
 const MAX_CONCURRENCY: usize = 65_536;
-
-/// Time after a call has ended or was refused.
-const PAUSE_AFTER_END: Duration = Duration::from_millis(10);
-const PAUSE_AFTER_FAILURE: Duration = Duration::from_secs(1);
-
-/// Longest part of a drain that is not for the handlers.
-const MAX_RETURN_TIME: Duration = Duration::from_secs(2);
-
-/// Minimum time between two warnings of a worker.
-const WARNING_INTERVAL: Duration = Duration::from_secs(1);
 
 type Work = BoxFuture<'static, Result<(), Box<dyn Error + Send + Sync>>>;
 
@@ -68,8 +72,8 @@ impl Settings {
 pub(super) struct Workers {
     /// Each worker has a receiver until its calls have ended.
     running: watch::Sender<()>,
-    /// Is locked while a message runs alone, so that one crash counts against only one message.
-    alone: Arc<tokio::sync::Mutex<()>>,
+    /// Suspects share it, and a message that runs alone has it for itself. One crash thus counts against only one message.
+    suspects: Arc<RwLock<()>>,
 }
 
 impl Workers {
@@ -79,12 +83,17 @@ impl Workers {
 }
 
 struct Worker {
+    id: WorkerId,
+    node: NodeId,
+    started: Instant,
     consumer: Arc<Untyped>,
     settings: Settings,
     handler: Handler,
-    /// Has a permit for each further job.
-    room: Arc<Semaphore>,
-    alone: Arc<tokio::sync::Mutex<()>>,
+    rooms: Rooms,
+    /// Grace of a job that has just started, on a short path.
+    min_grace: Duration,
+    /// The last host that a call has given up, and the time of that.
+    unresponsive: Mutex<Option<(NodeId, Instant)>>,
     /// Lets a drain wait until the calls have ended.
     duty: Duty,
     _running: watch::Receiver<()>,
@@ -92,7 +101,7 @@ struct Worker {
     report_timeout: Duration,
     /// Is closed when the future of the user is dropped.
     fatal_errors: mpsc::UnboundedSender<QueueError>,
-    next_warning: Mutex<Instant>,
+    warnings: WarningLimit,
 }
 
 /// The calls have tasks of their own, so that they end in good order after the future is dropped.
@@ -116,76 +125,32 @@ fn start(consumer: Untyped, settings: Settings, handler: Handler, fatal_errors: 
     let subject = format!("worker of {} for {}", consumer.queue, consumer.name);
     let Some(duty) = add_duty(&node, Phase::Prepare, &subject) else { return };
     let worker = Arc::new(Worker {
+        id: WorkerId(MessageId::random()),
+        node: node.id(),
+        started: Instant::now(),
         consumer: Arc::new(consumer),
         settings,
         handler,
-        room: Arc::new(Semaphore::new(settings.concurrency)),
-        alone: workers.alone.clone(),
+        rooms: Rooms::new(settings.concurrency, workers.suspects.clone()),
+        min_grace: node.config().connection.liveness_timeout / 2,
+        unresponsive: Mutex::default(),
         duty,
         _running: workers.running.subscribe(),
         report_timeout: node.config().shutdown_timeout,
         fatal_errors,
-        next_warning: Mutex::new(Instant::now()),
+        warnings: WarningLimit::default(),
     });
     for section in SectionKey::all(&worker.consumer.queue) {
-        let open = Open {
-            section: section.key().clone(),
-            consumer: worker.consumer.name.clone(),
-            max_attempts: settings.max_attempts,
-            max_message_size: node.config().max_message_size as u64,
-        };
-        tokio::spawn(worker.clone().call_again_and_again(section, open));
+        tokio::spawn(section::serve(worker.clone(), section));
     }
 }
 
 impl Worker {
-    async fn call_again_and_again(self: Arc<Self>, section: SectionKey, open: Open) {
-        let requests = &self.consumer.requests;
-        let mut pause = Duration::ZERO;
-        loop {
-            let opening = async {
-                sleep(pause).await;
-                requests.open(&section, &open, 2 * requests.default_timeout()).await
-            };
-            let opened = tokio::select! {
-                biased;
-                () = self.drains() => return,
-                () = self.fatal_errors.closed() => return,
-                opened = opening => opened,
-            };
-            pause = if opened.is_ok() { PAUSE_AFTER_END } else { PAUSE_AFTER_FAILURE };
-            match opened {
-                Ok(streams) => Call::new(&self, streams).run().await,
-                Err(error) if error == QueueError::shutdown() => return,
-                Err(error @ QueueError::TooManyConsumers(_)) => _ = self.fatal_errors.send(error),
-                Err(error) if requests.is_of_guest() => _ = self.fatal_errors.send(error),
-                Err(error) if self.may_warn() => {
-                    let Untyped { queue, name, .. } = &*self.consumer;
-                    tracing::warn!(target: TARGET, queue, consumer = name, error = explain(&error), "worker cannot reach its queue");
-                }
-                Err(_) => {}
-            }
-        }
-    }
-
-    /// Also ends when the node is dropped.
-    async fn drains(&self) {
-        self.duty.due().await;
-    }
-
-    /// Waits until a drain has no more time for jobs. The rest of its phase is for their return to the hosts.
-    async fn drain_timed_out(&self) {
-        let time = self.duty.due().await.saturating_duration_since(Instant::now());
-        sleep(time - MAX_RETURN_TIME.min(time / 5)).await;
+    fn node(&self) -> Option<Node> {
+        self.consumer.requests.node().upgrade()
     }
 
     fn may_warn(&self) -> bool {
-        let mut next = lock(&self.next_warning);
-        let now = Instant::now();
-        let is_due = now >= *next;
-        if is_due {
-            *next = now + WARNING_INTERVAL;
-        }
-        is_due
+        self.warnings.allows(self.started.elapsed())
     }
 }

@@ -59,12 +59,18 @@ impl OwnedKey {
     }
 
     /// Repeats one write until the store has responded to it.
-    pub(crate) async fn save(&mut self, state: Bytes, records: Vec<Record>) -> Result<(), SaveFailure> {
+    pub(crate) async fn save(
+        &mut self,
+        state: Bytes,
+        records: Vec<Record>,
+        is_replacement: bool,
+    ) -> Result<(), SaveFailure> {
         let new = digest(&state);
         let state = Some(state);
         let write = Write { key: self.key.clone(), epoch: self.epoch, sequence: self.shards.next_sequence(), state };
         let write =
             RecordWrite::with_state(CheckedWrite { write, expected: self.stored, timer: TimerChange::Keep }, records);
+        let write = RecordWrite { is_replacement, ..write };
         let saved = self.shards.save(write, |error, _| error.effect() == Effect::NotDone).await;
         saved.map_err(|failure| match failure.cause {
             Cause::Fenced | Cause::Conflict => SaveFailure::Outdated,

@@ -43,11 +43,24 @@ pub struct RecordWrite {
     pub state: Option<CheckedWrite>,
     /// The new records.
     pub records: Vec<Record>,
+    /// Whether the records replace others that are removed next. A full store may then use its reserve.
+    #[serde(default)]
+    pub(crate) is_replacement: bool,
 }
 
 impl RecordWrite {
     pub(crate) fn with_state(state: CheckedWrite, records: Vec<Record>) -> Self {
-        Self { shard: state.write.key.shard(), epoch: state.write.epoch, state: Some(state), records }
+        Self {
+            shard: state.write.key.shard(),
+            epoch: state.write.epoch,
+            state: Some(state),
+            records,
+            is_replacement: false,
+        }
+    }
+
+    pub(crate) fn without_state(shard: u16, epoch: u64, records: Vec<Record>) -> Self {
+        Self { shard, epoch, state: None, records, is_replacement: false }
     }
 
     /// Returns the name of the row whose version must be the epoch.
@@ -147,7 +160,7 @@ impl RecordRemoval {
 /// Fails if a store lacks a method for records, or the permission for it.
 pub(crate) async fn try_records(store: &dyn DynStore, kind: &str) -> Result<(), StoreError> {
     // No shard has the epoch 0, so the changes are fenced.
-    store.dyn_save_with_records(kind, &[RecordWrite { shard: 0, epoch: 0, state: None, records: Vec::new() }]).await?;
+    store.dyn_save_with_records(kind, &[RecordWrite::without_state(0, 0, Vec::new())]).await?;
     store.dyn_remove_records(kind, &[RecordRemoval { shard: 0, epoch: 0, name: String::new() }]).await?;
     store.dyn_scan_records(kind, &RecordScan { limit: 1, ..RecordScan::all() }).await?;
     Ok(())

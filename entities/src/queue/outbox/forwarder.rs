@@ -1,27 +1,31 @@
 //! The task of one lane of an outbox.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use distribute::__companion::{Backoff, BackoffPolicy};
+use distribute::Effect;
 use distribute::error::CallError;
-use tokio::time::sleep;
+use tokio::time::{Instant, timeout_at};
 
-use super::{Epochs, Lane, Outbox, PREFIX, STORE_TIMEOUT, within};
+use super::obstacles::{Obstacle, RefusedMessage};
+use super::reader::{Limits, Next, Reader, Waiting};
+use super::{Lane, Outbox};
 use crate::error::explain;
-use crate::queue::item::{GUEST_PAGE_LEN, Items, MessageId, PAGE_LEN, PAGE_SIZE};
+use crate::queue::item::{GUEST_PAGE_LEN, Items, MessageId, PAGE_LEN};
 use crate::queue::name::SectionKey;
-use crate::queue::protocol::{Command, Source};
-use crate::queue::stored::{HoldId, unseal};
+use crate::queue::protocol::{Command, Options, Source};
+use crate::queue::stored::{Delay, HoldId, Millis, system_time};
 use crate::queue::{QueueError, TARGET};
-use crate::store::{Record, RecordRemoval, RecordScan};
+use crate::shards::Epochs;
 
-/// Bounds of the pause after a failure.
-const MIN_PAUSE: Duration = Duration::from_millis(50);
-const MAX_PAUSE: Duration = Duration::from_secs(2);
+const AFTER_FAILURE: BackoffPolicy =
+    BackoffPolicy { operation: "forward messages", first: Duration::from_millis(50), longest: Duration::from_secs(2) };
+const AFTER_REFUSAL: BackoffPolicy = BackoffPolicy { longest: Duration::from_secs(30), ..AFTER_FAILURE };
 
-/// Longest pause after a gate has refused a message for a lasting reason.
-const MAX_REFUSED_PAUSE: Duration = Duration::from_secs(30);
+/// Bytes of a lane for each further millisecond before a key is tried again. The reader passes its records after each try.
+const PASSED_SIZE_PER_MILLI: u64 = 16 << 10;
 
 /// Limit for the time of one request, which doubles after each timeout.
 const MAX_TIMEOUT: Duration = Duration::from_secs(1800);
@@ -32,10 +36,14 @@ const FIRST_BATCH_SIZE: usize = 16 << 10;
 pub(super) struct Forwarder {
     outbox: Arc<Outbox>,
     section: SectionKey,
-    batch_size: usize,
+    epochs: Epochs,
+    reader: Reader,
+    batch: Limits,
     timeout: Duration,
-    /// Shards that wait until the others have had a turn. Names start with the epoch, so some shards would always be first.
-    served: BTreeSet<u16>,
+    /// One for each sort of obstacle.
+    retries: [Retry; 2],
+    /// For each length of a delay, the latest time at which the last such message is due. A faster request must not pass it.
+    last_due: BTreeMap<Millis, Instant>,
     /// Lets the section keep the ids of `unremoved`.
     hold: HoldId,
     /// Names and shards of the records that were sent, and that this or another outbox may send again.
@@ -44,65 +52,200 @@ pub(super) struct Forwarder {
     released: Option<HoldId>,
 }
 
+/// The tries of blocked messages, one at a time.
+struct Retry {
+    backoff: Backoff,
+    /// `None` while there is no such message.
+    due: Option<Instant>,
+    previous: Option<RefusedMessage>,
+}
+
 impl Forwarder {
     pub(super) fn new(outbox: Arc<Outbox>, section: SectionKey) -> Self {
+        let retry =
+            |policy| Retry { backoff: Backoff::of_weak(outbox.requests.node(), policy), due: None, previous: None };
         Self {
             timeout: outbox.requests.default_timeout(),
-            outbox,
-            section,
-            batch_size: FIRST_BATCH_SIZE,
-            served: BTreeSet::new(),
+            epochs: Epochs::new(),
+            reader: Reader::new(outbox.clone(), section.clone()),
+            batch: Limits { len: PAGE_LEN, size: FIRST_BATCH_SIZE },
+            retries: [retry(AFTER_REFUSAL), retry(AFTER_FAILURE)],
+            last_due: BTreeMap::new(),
             hold: HoldId(MessageId::random()),
             unremoved: BTreeMap::new(),
             released: None,
+            outbox,
+            section,
         }
     }
 
     pub(super) async fn run(mut self) {
-        let mut pause = MIN_PAUSE;
+        let mut failures = 0u32;
         loop {
-            self.change_lane(|lane| lane.has_additions = false);
-            match self.forward_batch().await {
-                Ok(true) => pause = MIN_PAUSE,
+            match self.step().await {
+                Ok(true) => failures = 0,
                 Ok(false) if self.try_end().await => return,
-                Ok(false) => {}
+                Ok(false) => self.wait_while_blocked().await,
                 Err(error) => {
                     let is_refused = self.outbox.requests.is_of_guest() && error.is_permanent();
-                    pause = pause.min(if is_refused { MAX_REFUSED_PAUSE } else { MAX_PAUSE });
+                    let policy = if is_refused { AFTER_REFUSAL } else { AFTER_FAILURE };
+                    let pause = Backoff::of_weak(self.outbox.requests.node(), policy).after(failures).wait(&error);
+                    failures = failures.saturating_add(1);
                     self.on_failure(error);
-                    sleep(pause).await;
-                    pause *= 2;
+                    pause.await;
                 }
             }
         }
     }
 
-    fn change_lane(&self, change: impl FnOnce(&mut Lane)) {
-        self.outbox.change(|lanes| change(lanes.get_mut(&self.section).expect("only its task removes a lane")));
+    fn with_lane<T>(&self, change: impl FnOnce(&mut Lane) -> T) -> T {
+        self.outbox.with_lane(&self.section, change)
     }
 
-    /// Returns false if the lane has no records.
-    async fn forward_batch(&mut self) -> Result<bool, QueueError> {
+    /// Returns false if the lane has no records to send.
+    async fn step(&mut self) -> Result<bool, QueueError> {
         let epochs = self.outbox.epochs.borrow().clone();
-        let records = self.read(&epochs).await?;
-        if records.is_empty() {
-            return Ok(false);
+        let has_other_shards = std::mem::replace(&mut self.epochs, epochs) != self.epochs;
+        for obstacle in [Obstacle::Lasting, Obstacle::Full] {
+            if has_other_shards {
+                self.with_lane(|lane| lane.unblock_all(obstacle));
+            }
+            self.retry_if_due(obstacle).await?;
         }
-        let items = records.iter().map(|record| unseal(&record.name, &record.value)).collect::<Result<_, _>>()?;
+        self.batch.len = self.batch.len.min(if self.outbox.requests.is_of_guest() { GUEST_PAGE_LEN } else { PAGE_LEN });
+        self.batch.size = self.batch.size.min(self.reader.max_size());
+        match self.reader.next(&self.epochs, self.batch).await? {
+            Next::Batch(batch) => self.forward_or_block(&batch).await.map(|()| true),
+            Next::Damaged(record, error) => {
+                self.block(Obstacle::Lasting, RefusedMessage::new(&self.section, &record, None, error.into()))?;
+                Ok(false)
+            }
+            Next::Nothing => Ok(false),
+        }
+    }
+
+    async fn forward_or_block(&mut self, batch: &[Waiting]) -> Result<(), QueueError> {
+        let Err(error) = self.forward(batch).await else {
+            self.batch = Limits { len: 2 * self.batch.len, size: FIRST_BATCH_SIZE.max(2 * self.batch.size) };
+            return Ok(());
+        };
+        let Some(obstacle) = Obstacle::of(&error) else { return Err(error) };
+        // The refusal of a batch does not name its message.
+        self.batch.len = 1;
+        let [Waiting { record, item, .. }] = batch else { return Ok(()) };
+        self.block(obstacle, RefusedMessage::new(&self.section, record, Some(item.key.clone()), error))
+    }
+
+    fn block(&mut self, obstacle: Obstacle, message: RefusedMessage) -> Result<(), QueueError> {
+        let error = message.error.clone();
+        self.warn_once(&error);
+        if !self.with_lane(|lane| lane.obstacles.add(obstacle, message)) {
+            return Err(error);
+        }
+        self.with_lane(|lane| lane.error = None);
+        self.schedule_retry(obstacle);
+        Ok(())
+    }
+
+    fn schedule_retry(&mut self, obstacle: Obstacle) {
+        let passing = Duration::from_millis(self.with_lane(|lane| lane.size) / PASSED_SIZE_PER_MILLI);
+        let Retry { backoff, due, .. } = &mut self.retries[obstacle as usize];
+        due.get_or_insert_with(|| Instant::now() + backoff.next_delay().max(passing));
+    }
+
+    async fn retry_if_due(&mut self, obstacle: Obstacle) -> Result<(), QueueError> {
+        let retry = &mut self.retries[obstacle as usize];
+        if retry.due.is_none_or(|due| Instant::now() < due) {
+            return Ok(());
+        }
+        retry.previous =
+            self.outbox.with_lane(&self.section, |lane| lane.obstacles.next(obstacle, retry.previous.as_ref()));
+        if let Some(message) = retry.previous.clone() {
+            self.retry(obstacle, &message).await?;
+        }
+        self.retries[obstacle as usize].due = None;
+        if self.with_lane(|lane| lane.obstacles.has(obstacle)) {
+            self.schedule_retry(obstacle);
+        }
+        Ok(())
+    }
+
+    async fn retry(&mut self, obstacle: Obstacle, message: &RefusedMessage) -> Result<(), QueueError> {
+        let Some(record) = self.outbox.read_refused(message).await? else {
+            self.with_lane(|lane| lane.unblock(message));
+            return Ok(());
+        };
+        let Ok(waiting) = Waiting::decode(&record) else { return Ok(()) };
+        match self.forward(&[waiting]).await {
+            Ok(()) => {
+                self.retries[obstacle as usize].backoff.reset();
+                self.with_lane(|lane| lane.unblock_all(obstacle));
+            }
+            Err(error) if error == message.error => self.with_lane(|lane| lane.error = None),
+            // The next batch records the new reason.
+            Err(error) if Obstacle::of(&error).is_some() => self.with_lane(|lane| lane.unblock(message)),
+            Err(error) => return Err(error),
+        }
+        Ok(())
+    }
+
+    /// Sends messages, and removes their records.
+    async fn forward(&mut self, batch: &[Waiting]) -> Result<(), QueueError> {
         // The next owner of a shard may need this hold, so it is left to expire.
-        if self.unremoved.len() > 2 * PAGE_LEN || self.unremoved.values().any(|shard| !epochs.contains_key(shard)) {
+        if self.unremoved.len() > 2 * PAGE_LEN || self.unremoved.values().any(|shard| !self.epochs.contains_key(shard))
+        {
             self.replace_hold();
         }
-        self.unremoved.extend(records.iter().map(|record| (record.name.clone(), record.shard)));
-        let source = Source::Outbox { hold: self.hold, released: self.released };
-        self.outbox.requests.ask(&self.section, Command::Append { items: Items(items), source }, self.timeout).await?;
+        let records: Vec<_> = batch.iter().map(|waiting| &waiting.record).collect();
+        let sent = self.send(batch).await;
+        if sent.as_ref().err().is_none_or(|error| error.effect() != Effect::NotDone) {
+            self.unremoved.extend(records.iter().map(|record| (record.name.clone(), record.shard)));
+        }
+        sent?;
         self.released = None;
-        self.remove(&records, &epochs).await?;
+        let removed = self.outbox.remove(&self.section, &records, &self.epochs).await;
+        if removed == Err(QueueError::Displaced) {
+            self.replace_hold();
+        }
+        removed?;
+        for record in records {
+            self.unremoved.remove(&record.name);
+        }
         if self.unremoved.is_empty() {
             self.released = Some(self.replace_hold());
         }
-        self.batch_size = (2 * self.batch_size).clamp(FIRST_BATCH_SIZE, PAGE_SIZE);
-        Ok(true)
+        self.with_lane(|lane| lane.error = None);
+        Ok(())
+    }
+
+    async fn send(&mut self, batch: &[Waiting]) -> Result<(), QueueError> {
+        let delays = self.remaining_delays(batch);
+        let items = Items(batch.iter().map(|waiting| waiting.item.clone()).collect());
+        let source = Source::Outbox { hold: self.hold, released: self.released };
+        let command = Command::append(items, source, Options { delays: delays.clone(), receipt: None });
+        self.outbox.requests.ask(&self.section, command, self.timeout).await?;
+        if self.last_due.len() > PAGE_LEN {
+            self.last_due.clear();
+        }
+        for (waiting, remaining) in batch.iter().zip(delays) {
+            if let Some(delay) = waiting.delay.filter(|_| remaining > 0) {
+                self.last_due.insert(delay.length, Instant::now() + Duration::from_millis(remaining));
+            }
+        }
+        Ok(())
+    }
+
+    /// The result is empty if all messages are due.
+    fn remaining_delays(&self, batch: &[Waiting]) -> Vec<Millis> {
+        let time = system_time();
+        let now = Instant::now();
+        let remaining = |Delay { start, length }| {
+            let after_last =
+                self.last_due.get(&length).map(|due| due.saturating_duration_since(now).as_millis() as Millis + 1);
+            length.saturating_sub(time.saturating_sub(start)).max(after_last.unwrap_or(0))
+        };
+        let delays: Vec<_> = batch.iter().map(|waiting| waiting.delay.map_or(0, remaining)).collect();
+        if delays.iter().all(|delay| *delay == 0) { Vec::new() } else { delays }
     }
 
     fn replace_hold(&mut self) -> HoldId {
@@ -110,68 +253,42 @@ impl Forwarder {
         std::mem::replace(&mut self.hold, HoldId(MessageId::random()))
     }
 
-    async fn read(&mut self, epochs: &Epochs) -> Result<Vec<Record>, QueueError> {
-        let max_message_size = self.outbox.max_message_size.min(self.outbox.store.dyn_max_write_size());
-        let size = self.batch_size.min(max_message_size.div_ceil(4));
-        let limit = if self.outbox.requests.is_of_guest() { GUEST_PAGE_LEN } else { PAGE_LEN };
-        loop {
-            let shards = epochs.keys().copied().filter(|shard| !self.served.contains(shard)).collect();
-            let scan = RecordScan::new(shards, &format!("{PREFIX}{} ", self.section));
-            let records = self.outbox.read(&RecordScan { size: size as u32, limit: limit as u16, ..scan }).await?;
-            if records.len() == limit || records.iter().map(|record| record.value.len()).sum::<usize>() >= size {
-                self.served.extend(records.iter().map(|record| record.shard));
-                return Ok(records);
-            }
-            let has_skipped_shards = !std::mem::take(&mut self.served).is_empty();
-            if !records.is_empty() || !has_skipped_shards {
-                return Ok(records);
-            }
-        }
-    }
-
-    async fn remove(&mut self, records: &[Record], epochs: &Epochs) -> Result<(), QueueError> {
-        let removal = |Record { shard, name, .. }: &Record| RecordRemoval {
-            shard: *shard,
-            epoch: epochs.get(shard).copied().unwrap_or(0),
-            name: name.clone(),
-        };
-        let removals: Vec<_> = records.iter().map(removal).collect();
-        let passed = within(STORE_TIMEOUT, self.outbox.store.dyn_remove_records(self.outbox.kind, &removals)).await?;
-        if passed != vec![true; records.len()] {
-            self.replace_hold();
-            return Err(QueueError::Displaced);
-        }
-        for record in records {
-            self.unremoved.remove(&record.name);
-        }
-        self.change_lane(|lane| {
-            lane.error = None;
-            records.iter().for_each(|record| lane.remove(record.shard, record.value.len() as u64));
-        });
-        Ok(())
-    }
-
     fn on_failure(&mut self, error: QueueError) {
         // One message suffices to find out whether the obstacle remains.
-        self.batch_size = 1;
+        self.batch.size = 1;
         match error {
             QueueError::Displaced => return self.outbox.fenced.notify_one(),
             QueueError::Call(CallError::Timeout(_)) => self.timeout = MAX_TIMEOUT.min(self.timeout.saturating_mul(2)),
             _ => {}
         }
-        let queue = self.section.queue();
-        let is_known =
-            self.outbox.lanes.borrow().iter().any(|(section, lane)| section.queue() == queue && lane.error.is_some());
-        if !is_known && error != QueueError::shutdown() {
-            tracing::warn!(target: TARGET, kind = self.outbox.kind, queue, error = explain(&error), "outbox cannot forward messages");
-        }
-        self.change_lane(|lane| lane.error = Some(error));
+        self.warn_once(&error);
+        self.with_lane(|lane| lane.error = Some(error));
         self.outbox.lanes.send_modify(|_| ());
     }
 
-    /// Removes the lane, unless it has new records.
+    fn warn_once(&self, error: &QueueError) {
+        let queue = self.section.queue();
+        let is_known =
+            self.outbox.lanes.borrow().iter().any(|(section, lane)| section.queue() == queue && lane.error().is_some());
+        if !is_known && *error != QueueError::shutdown() {
+            tracing::warn!(target: TARGET, kind = self.outbox.kind, queue, error = explain(error), "outbox cannot forward messages");
+        }
+    }
+
+    async fn wait_while_blocked(&self) {
+        let has_unread = self.with_lane(|lane| {
+            lane.is_blocked = lane.unread.is_none();
+            lane.is_blocked.then(|| lane.has_unread.clone())
+        });
+        let Some(has_unread) = has_unread else { return };
+        self.outbox.lanes.send_modify(|_| ());
+        let due = self.retries.iter().filter_map(|retry| retry.due).min().expect("each obstacle has a retry");
+        let _ = timeout_at(due, has_unread.notified()).await;
+    }
+
+    /// Removes the lane, unless it has new or blocked records.
     async fn try_end(&mut self) -> bool {
-        if self.outbox.lanes.borrow()[&self.section].has_additions {
+        if self.with_lane(|lane| lane.unread.is_some()) {
             return false;
         }
         if let Some(hold) = self.released.take() {
@@ -180,7 +297,8 @@ impl Forwarder {
         }
         let mut has_ended = false;
         self.outbox.change(|lanes| {
-            has_ended = !lanes[&self.section].has_additions;
+            let lane = &lanes[&self.section];
+            has_ended = lane.unread.is_none() && lane.obstacles.is_empty();
             if has_ended {
                 lanes.remove(&self.section);
             }

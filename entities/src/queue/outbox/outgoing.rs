@@ -2,22 +2,29 @@
 
 use std::collections::BTreeSet;
 use std::fmt;
+use std::time::Duration;
 
 use distribute::{Message, Node};
 
-use super::PREFIX;
 use crate::queue::item::{Item, decode};
 use crate::queue::name::SectionKey;
-use crate::queue::stored::seal;
+use crate::queue::stored::{Delay, DelayedItem, delay_millis, seal, system_time};
 use crate::queue::{Queue, QueueError};
 use crate::store::Record;
 
+/// Starts of the names of the records. An outbox of 0.1.3 finds only the first sort.
+pub(super) const PREFIX: &str = "outbox ";
+pub(super) const DELAYED_PREFIX: &str = "outbox-later ";
+
 /// Upper bound for the size of a record without its item and the key of its section, in bytes.
 const RECORD_OVERHEAD: usize = 112;
+const DELAY_OVERHEAD: usize = 32;
+
+type Addressed = (SectionKey, Item, Option<Delay>);
 
 #[derive(Default)]
 pub(crate) struct Outgoing {
-    messages: Vec<(SectionKey, Item)>,
+    messages: Vec<Addressed>,
     /// Size of their records, in bytes.
     size: usize,
     /// Reason why a message is missing.
@@ -29,17 +36,19 @@ impl Outgoing {
         queue: &Queue<T>,
         key: &dyn fmt::Display,
         message: &T,
+        delay: Duration,
         node: Option<&Node>,
     ) -> Self {
         match Item::encode(queue, key, message, node) {
-            Ok((section, item)) => Self::one(section, item),
+            Ok((section, item)) => Self::one(section, item, delay),
             Err(error) => Self { error: Some(Box::new(error)), ..Self::default() },
         }
     }
 
-    pub(in crate::queue) fn one(section: SectionKey, item: Item) -> Self {
-        let size = section.key().len() + item.size() + RECORD_OVERHEAD;
-        Self { messages: vec![(section, item)], size, error: None }
+    pub(in crate::queue) fn one(section: SectionKey, item: Item, delay: Duration) -> Self {
+        let delay = (!delay.is_zero()).then(|| Delay { start: system_time(), length: delay_millis(delay) });
+        let size = section.key().len() + item.size() + RECORD_OVERHEAD + delay.map_or(0, |_| DELAY_OVERHEAD);
+        Self { messages: vec![(section, item, delay)], size, error: None }
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -56,25 +65,30 @@ impl Outgoing {
         self.error = self.error.take().or(later.error);
     }
 
-    fn complete(&self) -> Result<&[(SectionKey, Item)], QueueError> {
+    fn complete(&self) -> Result<&[Addressed], QueueError> {
         self.error.as_deref().cloned().map_or(Ok(&self.messages), Err)
     }
 
     pub(super) fn queues(&self) -> Result<BTreeSet<&str>, QueueError> {
-        Ok(self.complete()?.iter().map(|(section, _)| section.queue()).collect())
+        Ok(self.complete()?.iter().map(|(section, ..)| section.queue()).collect())
     }
 
     pub(crate) fn decode<T: Message>(&self, queue: &Queue<T>) -> Result<Vec<(String, T)>, QueueError> {
-        let of_queue = self.complete()?.iter().filter(|(section, _)| section.queue() == queue.name());
-        of_queue.map(|(_, item)| Ok((item.key.to_string(), decode(&item.envelope()?, None)?))).collect()
+        let of_queue = self.complete()?.iter().filter(|(section, ..)| section.queue() == queue.name());
+        of_queue.map(|(_, item, _)| Ok((item.key.to_string(), decode(&item.envelope()?, None)?))).collect()
     }
 
     /// The names of the records increase with each write of their sender.
     pub(crate) fn into_records(self, shard: u16, epoch: u64, sequence: u64) -> Vec<Record> {
         assert!(self.error.is_none(), "the messages are checked before their save");
-        let record = |(index, (section, item))| {
-            let name = format!("{PREFIX}{section} {epoch:016x} {sequence:016x} {index:08x} {shard:03x}");
-            Record { shard, value: seal(&name, &item), name }
+        let record = |(index, (section, item, delay)): (_, Addressed)| {
+            let prefix = if delay.is_some() { DELAYED_PREFIX } else { PREFIX };
+            let name = format!("{prefix}{section} {epoch:016x} {sequence:016x} {index:08x} {shard:03x}");
+            let value = match delay {
+                Some(delay) => seal(&name, &DelayedItem { item, delay }),
+                None => seal(&name, &item),
+            };
+            Record { shard, value, name }
         };
         self.messages.into_iter().enumerate().map(record).collect()
     }

@@ -2,11 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::Section;
 use super::window::Checkpoint;
 use crate::queue::item::{Item, Items, MessageId, PAGE_LEN};
 use crate::queue::name::SectionKey;
 use crate::queue::protocol::Failure;
-use crate::queue::stored::{Amount, Chunk, ConsumerId, Dead, IdPage, Millis, Progress, Series, State, Unclaimed};
+use crate::queue::stored::{
+    Amount, Annex, Chunk, ConsumerId, Dead, Delayed, IdPage, Millis, Progress, Series, State, Unclaimed,
+};
 use crate::store::Record;
 
 /// Maximum number of consumers of a queue.
@@ -16,20 +19,26 @@ const MAX_CONSUMERS: usize = 16;
 const CONSUMER_SIZE: usize = 1 << 20;
 
 /// Maximum size of a chunk with several messages, in bytes. One unfinished message keeps all of it.
-const CHUNK_SIZE: usize = 16 << 10;
+pub(super) const CHUNK_SIZE: usize = 16 << 10;
 
 /// Number of obsolete records from which no more are added until their removal.
-pub(super) const MAX_OBSOLETE: usize = 1000;
+pub(in crate::queue) const MAX_OBSOLETE: usize = 1000;
+
+/// Number of the removed consumers that a section remembers, so that their workers do not create them again.
+const MAX_REMOVED: usize = 64;
 
 pub(in crate::queue) struct Draft {
     pub(super) key: SectionKey,
     pub(in crate::queue) state: State,
+    pub(super) annex: Annex,
+    pub(in crate::queue) next_due: Option<Millis>,
     pub(in crate::queue) needs_save: bool,
     pub(super) chunks: Vec<Chunk>,
     last_chunk_size: usize,
     pub(super) ids: BTreeSet<MessageId>,
     pub(super) id_pages: Vec<IdPage>,
     pub(super) dead_letters: Vec<Record>,
+    pub(super) delayed: Vec<Delayed>,
     /// Of the windows that continue.
     pub(super) checkpoints: BTreeMap<String, Checkpoint>,
     /// Remaining bytes for records. The last addition may exceed them.
@@ -37,16 +46,19 @@ pub(in crate::queue) struct Draft {
 }
 
 impl Draft {
-    pub(super) fn new(key: SectionKey, state: State, now: Millis, room: usize) -> Self {
+    pub(super) fn new(section: &Section, now: Millis, room: usize) -> Self {
         Self {
-            key,
-            state: State { time: now, ..state },
+            key: section.key.clone(),
+            state: State { time: now, ..section.state.clone() },
+            annex: section.annex.clone(),
+            next_due: section.next_due,
             needs_save: false,
             chunks: Vec::new(),
             last_chunk_size: 0,
             ids: BTreeSet::new(),
             id_pages: Vec::new(),
             dead_letters: Vec::new(),
+            delayed: Vec::new(),
             checkpoints: BTreeMap::new(),
             room,
         }
@@ -54,6 +66,15 @@ impl Draft {
 
     pub(in crate::queue) fn has_room(&self) -> bool {
         self.room > 0
+    }
+
+    /// Returns false if the draft has the id already.
+    pub(super) fn add_id(&mut self, id: MessageId) -> bool {
+        let is_new = self.ids.insert(id);
+        if is_new {
+            self.state.ids.newest.push(id);
+        }
+        is_new
     }
 
     pub(super) fn add_message(&mut self, item: Item, only_for: Option<ConsumerId>) {
@@ -92,7 +113,7 @@ impl Draft {
         self.dead_letters.push(record);
     }
 
-    fn on_added(&mut self, size: usize) {
+    pub(super) fn on_added(&mut self, size: usize) {
         self.room = self.room.saturating_sub(size);
         self.needs_save = true;
     }
@@ -129,6 +150,7 @@ impl Draft {
         };
         consumers.insert(name.to_owned(), progress);
         next_consumer.0 += 1;
+        self.annex.removed.retain(|(removed, _)| removed != name);
         self.needs_save = true;
         Ok(())
     }
@@ -149,6 +171,8 @@ impl Draft {
         }
         self.needs_save = true;
         self.checkpoints.remove(name);
+        self.annex.removed.insert(0, (name.to_owned(), self.state.time));
+        self.annex.removed.truncate(MAX_REMOVED);
         self.state.unclaimed = Unclaimed {
             first: self.chunks.first().map_or(self.state.log.positions.end, |chunk| chunk.first),
             size: self.chunks.iter().map(|chunk| chunk.items.size() as u64).sum(),

@@ -5,7 +5,8 @@
 
 use std::ops::Range;
 
-use super::draft::{Draft, MAX_OBSOLETE};
+use super::draft::{CHUNK_SIZE, Draft, MAX_OBSOLETE};
+use super::window::MANY_RANGES;
 use crate::queue::name::SECTIONS;
 use crate::queue::protocol::Source;
 use crate::queue::stored::{Chunk, Millis, Pinned, Position, Progress, Series, State};
@@ -13,8 +14,18 @@ use crate::queue::stored::{Chunk, Millis, Pinned, Position, Progress, Series, St
 /// Number of pinned chunks at which a section is full. It bounds the state, and the finished messages in these chunks.
 const MAX_PINNED: usize = 16_384;
 
+/// Number of pins from which small chunks in a row share one.
+const MANY_PINNED: usize = 1024;
+
 /// Time for which an expired chunk waits for others.
 const SWEEP_DELAY: Millis = 1000;
+
+impl Source {
+    /// Returns the multiple of the limits that applies.
+    fn factor(self) -> u64 {
+        if matches!(self, Self::Handler) { 2 } else { 1 }
+    }
+}
 
 impl Progress {
     pub(super) fn size(&self) -> u64 {
@@ -28,12 +39,19 @@ impl Progress {
 }
 
 impl State {
-    fn limit(&self) -> u64 {
+    pub(super) fn limit(&self) -> u64 {
         self.max_size.div_ceil(SECTIONS.into())
     }
 
-    fn largest_backlog(&self) -> u64 {
+    pub(super) fn largest_backlog(&self) -> u64 {
         self.consumers.values().map(|progress| progress.backlog.size).max().unwrap_or(self.unclaimed.size)
+    }
+
+    pub(super) fn positions_of_largest_backlog(&self) -> Vec<Range<Position>> {
+        let largest = self.consumers.values().max_by_key(|progress| progress.backlog.size);
+        let mut positions = largest.map(|progress| progress.unfinished.clone()).unwrap_or_default();
+        positions.push(largest.map_or(self.unclaimed.first, |progress| progress.cursor)..self.log.positions.end);
+        positions
     }
 
     /// Returns the size that counts towards the limit.
@@ -43,8 +61,20 @@ impl State {
     }
 
     pub(super) fn is_full_for(&self, source: Source) -> bool {
-        let factor = if matches!(source, Source::Handler) { 2 } else { 1 };
+        let factor = source.factor();
         self.used() / factor >= self.limit() || self.log.pinned.len() >= MAX_PINNED * factor as usize
+    }
+
+    /// Returns whether the section is full for its heavy keys.
+    pub(super) fn is_crowded_for(&self, source: Source) -> bool {
+        self.is_full_for(source) || self.consumers.values().any(|progress| progress.unfinished.len() >= MANY_RANGES)
+    }
+
+    /// Returns whether other keys have space. Together with the heavy ones, they get one more limit.
+    pub(super) fn has_space_beside(&self, heavy_size: u64, source: Source) -> bool {
+        let others = self.used().saturating_sub(heavy_size);
+        let has_size = others / source.factor() < self.limit() && self.used() / (source.factor() + 1) < self.limit();
+        has_size && self.log.pinned.len() < 2 * MAX_PINNED
     }
 
     pub(super) fn slowest_consumer(&self) -> Option<String> {
@@ -63,7 +93,7 @@ impl State {
     fn can_sweep(&self) -> bool {
         let cursor = self.consumers.values().map(|progress| progress.cursor).min().unwrap_or(self.unclaimed.first);
         let is_passed = cursor > self.log.positions.start;
-        is_passed && self.finished() > 0 && self.log.pinned.len() < MAX_PINNED && self.obsolete.len() < MAX_OBSOLETE
+        is_passed && self.finished() > 0 && self.log.pinned.len() < 2 * MAX_PINNED && self.obsolete.len() < MAX_OBSOLETE
     }
 
     /// Returns the time of the next sweep. `store_full_at` is the last time at which the store had no space.
@@ -103,6 +133,21 @@ impl Draft {
             }
             self.needs_save = true;
             self.pin_or_discard(Pinned { positions: chunk.positions(), size: chunk.items.size() as u64 });
+            self.merge_last_pins();
+        }
+    }
+
+    /// The backlog of one key may have a chunk for each message.
+    fn merge_last_pins(&mut self) {
+        let pinned = &mut self.state.log.pinned;
+        if let Some([.., previous, last]) = pinned.get_mut(MANY_PINNED..)
+            && previous.positions.end == last.positions.start
+            && previous.size + last.size <= CHUNK_SIZE as u64
+        {
+            previous.positions.end = last.positions.end;
+            previous.size += last.size;
+            self.annex.merged_below = self.annex.merged_below.max(last.positions.end);
+            pinned.pop();
         }
     }
 
@@ -118,7 +163,10 @@ impl Draft {
             return self.state.log.pinned.push(chunk);
         }
         self.state.log.size -= chunk.size;
-        self.state.obsolete.push(Series::Chunks.name(&self.key, chunk.positions.end - 1));
+        let Range { start, end } = chunk.positions;
+        // Any position of a merged pin may be the last one of a chunk.
+        let last_positions = if end <= self.annex.merged_below { start..end } else { end - 1..end };
+        self.state.obsolete.extend(last_positions.map(|last| Series::Chunks.name(&self.key, last)));
         self.needs_save = true;
     }
 }

@@ -1,5 +1,7 @@
 //! The limits of a section, on both sides.
 
+mod random;
+
 use std::ops::Range;
 
 use distribute::Bytes;
@@ -7,10 +9,10 @@ use distribute::Bytes;
 use super::*;
 use crate::queue::Queue;
 use crate::queue::item::MessageId;
-use crate::queue::protocol::{Offer, Outcome, ToWorker};
-use crate::queue::stored::{Chunk, HoldId, Position, unseal};
+use crate::queue::protocol::work::{FromWorker, Offer, Outcome, ToWorker};
+use crate::queue::stored::{Chunk, HoldId, Position, WorkerId, unseal};
 
-const WORKER: WorkerId = WorkerId(1);
+const WORKER: CallId = CallId(1);
 const DAY: Millis = 24 * 3600 * 1000;
 
 /// A section with the consumer `a`, and its store.
@@ -34,13 +36,28 @@ impl Rig {
         let state = State { max_size: u64::MAX, ..State::default() };
         let ids = Ids::load(&state.ids, Vec::new()).unwrap();
         let mut rig = Self {
-            section: Section::new(SectionKey::parse("q/0").unwrap(), state, ids, 0),
+            section: Section::new(SectionKey::parse("q/0").unwrap(), state, ids, None),
             records: BTreeMap::new(),
             now: 0,
         };
         rig.save(|_, draft| draft.create_consumer("a", usize::MAX).unwrap());
-        rig.window().attach(WORKER, max_attempts, usize::MAX, 0);
+        rig.attach(max_attempts);
         rig
+    }
+
+    fn attach(&mut self, max_attempts: Option<u32>) {
+        let old_worker = Some(WorkerId(MessageId::random()));
+        self.window().attach(WORKER, Terms { max_attempts, page_size: usize::MAX, old_worker }, 0);
+    }
+
+    fn request(&mut self, call: CallId, request: FromWorker) {
+        let now = self.now;
+        self.window().on_request(call, request, now);
+    }
+
+    fn response(&mut self, call: CallId) -> Option<ToWorker> {
+        let now = self.now;
+        self.window().poll_response(call, now)
     }
 
     fn window(&mut self) -> &mut Window {
@@ -50,19 +67,26 @@ impl Rig {
     fn save<T>(&mut self, change: impl FnOnce(&Section, &mut Draft) -> T) -> T {
         let mut draft = self.section.draft(self.now, usize::MAX, true);
         let result = change(&self.section, &mut draft);
-        draft.needs_save = true;
-        let (_, records) = self.section.seal(&mut draft);
-        self.records.extend(records.into_iter().map(|record| (record.name, record.value)));
-        self.section.commit(draft, self.now);
-        for name in std::mem::take(&mut self.section.state.obsolete) {
-            self.records.remove(&name).expect("a record is removed once");
-        }
+        self.commit(draft);
         result
+    }
+
+    fn commit(&mut self, mut draft: Draft) {
+        draft.needs_save = true;
+        let (_, mut records) = self.section.seal(&mut draft);
+        let annex = self.section.changed_annex(&draft);
+        records.extend(annex.clone());
+        self.records.extend(records.into_iter().map(|record| (record.name, record.value)));
+        self.section.commit(draft, annex.map(|annex| annex.name), self.now);
+        for name in std::mem::take(&mut self.section.state.obsolete) {
+            let was_stored = self.records.remove(&name).is_some();
+            assert!(was_stored || self.section.annex.merged_below > 0, "a record is removed once");
+        }
     }
 
     /// Returns whether any item is new.
     fn append(&mut self, items: &[Item], source: Source) -> bool {
-        self.save(|section, draft| section.append(draft, items, source).unwrap())
+        self.save(|section, draft| section.append(draft, items, source, &Options::default(), 0).unwrap().needs_save)
     }
 
     fn chunk(&self, position: Position) -> Chunk {
@@ -74,24 +98,34 @@ impl Rig {
         let Section { key, state, .. } = &self.section;
         let pages = self.records.iter().filter(|(name, _)| name.contains(" ids "));
         let ids = Ids::load(&state.ids, pages.map(|(name, value)| unseal(name, value).unwrap()).collect()).unwrap();
-        self.section = Section::new(key.clone(), state.clone(), ids, self.now);
+        let annex = self.records.iter().rfind(|(name, _)| name.contains(" annex "));
+        let annex = annex.map(|(name, value)| (name.clone(), unseal(name, value).unwrap()));
+        self.section = Section::new(key.clone(), state.clone(), ids, annex);
+    }
+
+    fn fill(&mut self) {
+        while let Some(position) = self.window().wanted_again() {
+            let chunks = [self.chunk(position)];
+            self.section.windows.get_mut("a").unwrap().reload(&chunks, self.now);
+        }
+        while let Some(position) = self.section.windows["a"].wanted(self.section.state.log.positions.end) {
+            let chunks = [self.chunk(position)];
+            self.section.windows.get_mut("a").unwrap().load(&chunks, self.now);
+        }
     }
 
     /// Saves, and returns the messages that the worker can then start.
     fn take(&mut self) -> Vec<Position> {
         self.save(|_, _| ());
-        while let Some(position) = self.section.windows["a"].wanted(self.section.state.log.positions.end) {
-            let chunks = [self.chunk(position)];
-            self.section.windows.get_mut("a").unwrap().load(&chunks, self.now);
-        }
-        self.window().poll_response(WORKER);
-        self.window().on_take(WORKER, Offer::UpTo(u32::MAX));
-        let Some(ToWorker::Jobs(runs, _)) = self.window().poll_response(WORKER) else { return Vec::new() };
+        self.fill();
+        self.response(WORKER);
+        self.request(WORKER, FromWorker::Take(Offer::UpTo(u32::MAX)));
+        let Some(ToWorker::Jobs(runs, _)) = self.response(WORKER) else { return Vec::new() };
         runs.iter().map(|run| run.position).collect()
     }
 
     fn finish(&mut self, position: Position, outcome: Outcome) {
-        self.section.windows.get_mut("a").unwrap().on_outcome(WORKER, position, outcome, self.now);
+        self.request(WORKER, FromWorker::Outcomes(vec![(position, outcome)]));
     }
 
     /// Checks that nothing starts before a delay, and returns the messages that start after it.
@@ -112,7 +146,7 @@ fn next_message_of_a_key_waits_for_the_saved_acknowledgement() {
     rig.finish(1, Outcome::Done);
     rig.finish(1, Outcome::Done);
     drop(rig.section.draft(0, usize::MAX, true));
-    assert!(rig.window().poll_response(WORKER).is_none());
+    assert!(rig.response(WORKER).is_none());
     assert_eq!(rig.take(), [2]);
 }
 
@@ -143,14 +177,70 @@ fn undecodable_message_dies_after_a_day_unless_the_order_is_strict() {
 }
 
 #[test]
-fn other_keys_continue_until_the_window_is_full() {
-    for (waiting, size, continues) in [(9999, 0, true), (10_000, 0, false), (15, 1 << 20, true), (16, 1 << 20, false)] {
+fn other_keys_continue_until_running_keys_fill_the_window() {
+    for (keys, size, continues) in [(9999, 0, true), (10_000, 0, false), (15, 1 << 20, true), (16, 1 << 20, false)] {
+        let mut rig = Rig::new(None);
+        rig.append(&Vec::from_iter((0..keys).flat_map(|key| items(&key.to_string(), 0..1, size))), Source::Sender);
+        while !rig.take().is_empty() {}
+        rig.append(&items("other", 0..1, 0), Source::Sender);
+        assert_eq!(rig.take(), Vec::from_iter(continues.then_some(keys + 1)));
+    }
+}
+
+#[test]
+fn backlog_of_one_key_hides_no_other_and_keeps_its_order() {
+    for (waiting, size) in [(15_000, 0), (20, 1 << 20)] {
         let mut rig = Rig::new(None);
         rig.append(&items("stuck", 0..waiting, size), Source::Sender);
-        assert_eq!(rig.take(), [1]);
         rig.append(&items("other", 0..1, 0), Source::Sender);
-        assert_eq!(rig.take(), Vec::from_iter(continues.then_some(waiting + 1)));
+        assert_eq!([rig.take(), rig.take()].concat(), [1, waiting + 1]);
+        for position in 1..waiting.min(700) {
+            rig.finish(position, Outcome::Done);
+            assert_eq!(rig.take(), [position + 1]);
+        }
     }
+}
+
+#[test]
+fn gaps_in_the_backlog_of_one_key_are_bounded() {
+    let mut rig = Rig::new(None);
+    let pair = |number: u64| [items("stuck", number..number + 1, 0), items(&number.to_string(), 0..1, 0)].concat();
+    for (numbers, is_full, passes) in [
+        (0..16_383, false, true),
+        (16_383..16_384, true, true),
+        (16_384..27_500, true, true),
+        (27_500..28_500, true, false),
+    ] {
+        rig.append(&Vec::from_iter(numbers.clone().flat_map(pair)), Source::Sender);
+        while let taken @ [_, ..] = &rig.take()[..] {
+            taken.iter().filter(|position| **position > 1).for_each(|position| rig.finish(*position, Outcome::Done));
+        }
+        let stats = rig.section.stats(0);
+        assert_eq!((stats.is_full, stats.consumers["a"].backlog == numbers.end), (is_full, passes), "{numbers:?}");
+    }
+    assert!(seal("", &rig.section.state).len() < 512 << 10);
+}
+
+#[test]
+fn small_chunks_of_a_stuck_key_share_their_pins_and_are_all_removed() {
+    let mut rig = Rig::new(None);
+    for number in 0..3000 {
+        rig.append(&items("stuck", number..number + 1, 0), Source::Sender);
+    }
+    rig.append(&items("other", 0..1, 0), Source::Sender);
+    rig.take();
+    rig.finish(3001, Outcome::Done);
+    rig.now = DAY;
+    let chunks = Vec::from_iter((1..=3001).map(|position| rig.chunk(position)));
+    rig.save(|_, draft| draft.sweep(&chunks, None));
+    assert!((1025..1050).contains(&rig.section.state.log.pinned.len()));
+    rig.restart();
+    let backlog = rig.section.state.consumers["a"].backlog;
+    assert_eq!(rig.window().purge(backlog, 3002), 3000);
+    while !rig.section.state.log.pinned.is_empty() {
+        rig.save(|_, _| ());
+    }
+    assert_eq!(rig.records.keys().find(|name| name.contains(" messages ")), None);
 }
 
 #[test]
@@ -173,7 +263,7 @@ fn ids_stay_for_65536_messages_or_while_an_outbox_holds_them() {
     for (ids, stays) in [(0..1021, true), (1021..1022, false)] {
         rig.save(|section, draft| {
             for item in items("crashed", ids, 0) {
-                section.append(draft, &[item], outbox(HoldId(MessageId::random()))).unwrap();
+                section.append(draft, &[item], outbox(HoldId(MessageId::random())), &Options::default(), 0).unwrap();
             }
         });
         assert_eq!((is_known(&rig, "displaced"), is_known(&rig, "released")), (stays, true));
@@ -192,10 +282,10 @@ fn only_the_first_inherited_messages_wait_for_a_mark() {
     let mut rig = Rig::new(None);
     rig.append(&Vec::from_iter((0..300).flat_map(|key| items(&key.to_string(), 0..1, 0))), Source::Sender);
     rig.restart();
-    rig.window().attach(WORKER, None, usize::MAX, 0);
+    rig.attach(None);
     assert_eq!(rig.take(), [0; 0]);
     rig.save(|_, _| ());
-    assert!(matches!(rig.window().poll_response(WORKER), Some(ToWorker::Jobs(runs, _)) if runs.len() == 256));
+    assert!(matches!(rig.response(WORKER), Some(ToWorker::Jobs(runs, _)) if runs.len() == 256));
     assert_eq!(rig.take(), Vec::from_iter(257..=300));
 }
 

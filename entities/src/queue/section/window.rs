@@ -1,94 +1,119 @@
-//! The oldest unfinished messages of one consumer, which a section has in memory.
+//! The unfinished messages of one consumer that a section has in memory.
 //!
-//! Only the first message of each key has a *place*: it is ready, delayed, parked, reserved for a worker, running, or finished
-//! and not saved. Its successor gets a place after that save.
+//! Only the first message of each key can run. Its successor follows after the save of its outcome.
+//!
+//! | file | work |
+//! |---|---|
+//! | this one | saves the progress |
+//! | `loading` | selects the messages for the memory |
+//! | `places` | decides when a message runs, runs again, or dies |
+//! | `calls` | offers and sends messages to the connected workers |
+//! | `holders` | keeps the jobs of each worker, also between its calls |
+//! | `discards` | cancels and purges |
 
-mod workers;
+mod calls;
+mod discards;
+mod holders;
+mod loading;
+mod places;
+mod positions;
 
-use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
-use std::ops::Range;
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::time::Duration;
 
-use self::workers::Worker;
-pub(in crate::queue) use self::workers::{Departure, WorkerId};
+use self::calls::Call;
+pub(in crate::queue) use self::calls::{CallId, Departure, Terms};
+use self::holders::{Claimed, Holder};
+pub(in crate::queue) use self::holders::{Presence, Repetition};
+use self::loading::Line;
+pub(super) use self::loading::MANY_RANGES;
+use self::places::Place;
+use self::positions::Positions;
 use crate::key::Key;
+use crate::queue::cause::LOST;
 use crate::queue::item::Item;
 use crate::queue::stats::ConsumerStats;
-use crate::queue::stored::{Chunk, ConsumerId, Dead, Millis, Note, Position, Progress};
-
-/// Number and size of the messages at which no more are read. A read may add a tenth, and complete its chunk.
-const MAX_LEN: usize = 10_000;
-const MAX_SIZE: usize = 16 << 20;
-
-/// Number of ready messages, and size of all, at which the next read is not urgent.
-const ENOUGH_READY: usize = 512;
-const ENOUGH_SIZE: usize = 1 << 20;
-
-/// Bounds of the delay after an attempt.
-const MIN_BACKOFF: Millis = 1000;
-const MAX_BACKOFF: Millis = 300_000;
-
-/// Time after which a message that no worker can decode is dead.
-const MAX_UNDECODABLE_TIME: Millis = 24 * 3600 * 1000;
-
-/// Number of crashes after which a message runs alone.
-const CRASHES_UNTIL_ALONE: u8 = 2;
+use crate::queue::stored::{Amount, ConsumerId, Dead, Millis, Note, Position, Progress, Runs, WorkerId};
 
 /// Number of inherited messages beyond the stored cursor that are marked before they run.
 const EXTRA_MARKS: usize = 256;
 
-const LOST: &str = "its worker or its host was lost while it ran alone";
+/// Positions in the order of a time.
+type Schedule = BTreeSet<(Millis, Position)>;
 
+#[derive(Default)]
 pub(in crate::queue) struct Window {
     consumer: ConsumerId,
-    /// Unfinished messages below the cursor that are not in memory yet.
-    unread: VecDeque<Range<Position>>,
+    /// Unfinished messages below the cursor that were not read yet.
+    unread: Positions,
     cursor: Position,
     entries: BTreeMap<Position, Entry>,
     /// Size of the entries, in bytes.
     size: usize,
-    last_of_key: HashMap<Key, Position>,
+    lines: HashMap<Key, Line>,
+    /// Messages that were read, and left in the store because their keys have enough entries.
+    skipped: Positions,
+    /// Number of the ranges in which the lines list them.
+    skipped_ranges: usize,
+    /// The next positions of the lines that have no entry.
+    exhausted: BTreeSet<Position>,
     notes: BTreeMap<Position, Note>,
     inherited: Inherited,
 
-    /// Messages that any worker may take.
-    ready: BTreeSet<Position>,
-    /// By the end of their backoff.
-    delayed: BTreeSet<(Millis, Position)>,
-    /// Messages that lack a suitable worker, by the time of their death.
-    parked: BTreeSet<(Millis, Position)>,
+    ready: Schedule,
+    delayed: Schedule,
+    parked: Schedule,
     /// Times from which all suitable workers may take a reserved message.
-    reservations: BTreeSet<(Millis, Position)>,
+    reservations: Schedule,
     acknowledged: Vec<Position>,
     dying: Vec<Position>,
+    /// The discarded messages without an entry that are not saved yet.
+    discarded: Amount,
+    last_failure: Option<(Millis, Position)>,
 
-    workers: BTreeMap<WorkerId, Worker>,
+    calls: BTreeMap<CallId, Call>,
+    holders: BTreeMap<WorkerId, Holder>,
+    /// Jobs whose messages have no place yet.
+    claimed: BTreeMap<Position, Claimed>,
+    /// Keys whose cancelled job may still run.
+    busy_keys: HashSet<Key>,
+    repeated_runs: u64,
+    /// The part of them that is not logged yet.
+    repetitions: BTreeMap<Repetition, u64>,
+
     /// The setting of the newest worker, or of the last one that has left.
     max_attempts: Option<u32>,
     is_closing: bool,
     /// Number of the changes that need a save, and of the saved ones.
     changes: u64,
     saved_changes: u64,
+    /// Whether the last save has left the annex outdated.
+    lacks_marks: bool,
 }
 
 struct Entry {
     item: Item,
     time: Millis,
-    /// The next message of its key.
+    /// The next entry of its key.
     next: Option<Position>,
-    last_worker: WorkerId,
+    place: Place,
+    last_call: CallId,
     /// Connected workers that cannot decode it.
-    unsuitable: Vec<WorkerId>,
+    unsuitable: Vec<CallId>,
     error: Option<Box<str>>,
 }
 
-/// The messages from the previous host, of which one may have crashed it. They are marked in the store before they run, so
-/// that further crashes count. Other messages need no save before their start.
+/// The messages from the previous host. Its workers may still run them, and one may have crashed it. They are marked in the
+/// store before they run, so that further crashes count. Other messages need no save before their start.
 #[derive(Default)]
 struct Inherited {
     cursor: Position,
     end: Position,
     extra_marks: usize,
+    /// The workers of the previous host that have not announced their jobs.
+    awaited: BTreeSet<WorkerId>,
+    /// The messages that wait for them.
+    waiting: BTreeSet<Position>,
 }
 
 impl Inherited {
@@ -105,115 +130,30 @@ pub(super) struct Checkpoint {
     changes: u64,
     acknowledged: usize,
     dead: usize,
-}
-
-impl Note {
-    fn is_alone(&self) -> bool {
-        self.crashes >= CRASHES_UNTIL_ALONE
-    }
-
-    /// Returns the delay after the next attempt.
-    fn backoff(&self) -> Millis {
-        MIN_BACKOFF.saturating_mul(2u64.saturating_pow(self.attempts)).min(MAX_BACKOFF)
-    }
-
-    fn count_attempt(&mut self, now: Millis) {
-        self.retry_at = now + self.backoff();
-        self.attempts = self.attempts.saturating_add(1);
-    }
-
-    /// Any of the running messages may be the cause, so a crash is an attempt only for one that ran alone.
-    fn count_crash(&mut self, now: Millis) {
-        if self.is_alone() {
-            self.count_attempt(now);
-        } else {
-            self.crashes += 1;
-        }
-    }
+    discarded: Amount,
 }
 
 impl Window {
     pub(super) fn new(progress: &Progress) -> Self {
+        let mut unread = Positions::default();
+        progress.unfinished.iter().for_each(|range| unread.insert(range.clone()));
         Self {
             consumer: progress.id,
-            unread: progress.unfinished.clone().into(),
+            unread,
             cursor: progress.cursor,
-            entries: BTreeMap::new(),
-            size: 0,
-            last_of_key: HashMap::new(),
             notes: progress.notes.clone(),
-            inherited: Inherited::default(),
-            ready: BTreeSet::new(),
-            delayed: BTreeSet::new(),
-            parked: BTreeSet::new(),
-            reservations: BTreeSet::new(),
-            acknowledged: Vec::new(),
-            dying: Vec::new(),
-            workers: BTreeMap::new(),
-            max_attempts: None,
-            is_closing: false,
-            changes: 0,
-            saved_changes: 0,
+            ..Self::default()
         }
     }
 
     /// Continues the work of another host. `end` is that of the log.
-    pub(super) fn resume(progress: &Progress, end: Position, now: Millis) -> Self {
+    pub(super) fn resume(progress: &Progress, runs: &[Runs], end: Position) -> Self {
         let mut window = Self::new(progress);
-        window.inherited = Inherited { cursor: progress.cursor, end, extra_marks: EXTRA_MARKS };
-        for note in window.notes.values_mut().filter(|note| note.is_marked) {
-            note.is_marked = false;
-            note.count_crash(now);
-            window.changes += 1;
+        window.inherited = Inherited { cursor: progress.cursor, end, extra_marks: EXTRA_MARKS, ..Inherited::default() };
+        if let Some(runs) = runs.iter().find(|runs| runs.consumer == progress.id) {
+            window.resume_runs(runs);
         }
         window
-    }
-
-    fn next_unread(&self) -> Position {
-        self.unread.front().map_or(self.cursor, |range| range.start)
-    }
-
-    /// Returns the position from which the window needs messages now. `end` is that of the log.
-    pub(in crate::queue) fn wanted(&self, end: Position) -> Option<Position> {
-        let has_room = self.entries.len() < MAX_LEN && self.size < MAX_SIZE;
-        let is_short = self.ready.is_empty() || self.ready.len() < ENOUGH_READY && self.size < ENOUGH_SIZE;
-        // Without workers, the first message only shows the age of the backlog.
-        let is_wanted = self.entries.is_empty() || has_room && is_short && self.has_workers();
-        Some(self.next_unread()).filter(|position| is_wanted && *position < end)
-    }
-
-    /// Takes the unfinished messages of consecutive chunks. The first one has the [wanted](Self::wanted) position.
-    pub(in crate::queue) fn load(&mut self, chunks: &[Chunk], now: Millis) {
-        for chunk in chunks {
-            assert!(chunk.first <= self.next_unread(), "a window skips no message");
-            if self.entries.len() >= MAX_LEN + MAX_LEN / 10 || self.size >= MAX_SIZE + MAX_SIZE / 10 {
-                return;
-            }
-            for (position, item) in chunk.positions().zip(&chunk.items.0) {
-                if position != self.next_unread() {
-                    continue;
-                }
-                match self.unread.front_mut() {
-                    Some(range) if range.start + 1 < range.end => range.start += 1,
-                    Some(_) => _ = self.unread.pop_front(),
-                    None => self.cursor += 1,
-                }
-                if chunk.only_for.is_none_or(|consumer| consumer == self.consumer) {
-                    self.insert(position, item.clone(), chunk.time, now);
-                }
-            }
-        }
-    }
-
-    fn insert(&mut self, position: Position, item: Item, time: Millis, now: Millis) {
-        self.size += item.size();
-        let previous = self.last_of_key.insert(item.key.clone(), position);
-        let entry = Entry { item, time, next: None, last_worker: WorkerId(0), unsuitable: Vec::new(), error: None };
-        self.entries.insert(position, entry);
-        match previous {
-            Some(previous) => self.entry(previous).next = Some(position),
-            None => self.place(position, now),
-        }
     }
 
     fn entry(&mut self, position: Position) -> &mut Entry {
@@ -233,40 +173,12 @@ impl Window {
         }
     }
 
-    /// Finds the place of a message that is the first of its key, and does not run.
-    fn place(&mut self, position: Position, now: Millis) {
-        let note = self.note(position);
-        let has_reason = note.is_alone() || self.entries[&position].error.is_some();
-        if has_reason && self.max_attempts.is_some_and(|max| note.attempts >= max) {
-            self.dying.push(position);
-        } else if now < note.retry_at {
-            self.delayed.insert((note.retry_at, position));
-        } else if note.attempts == 0 && !note.is_alone() && note.undecodable_since.is_none() {
-            self.ready.insert(position);
-        } else if !self.reserve(position, now) {
-            let since = note.undecodable_since.filter(|_| self.has_workers() && self.max_attempts.is_some());
-            self.parked.insert((since.map_or(Millis::MAX, |since| since + MAX_UNDECODABLE_TIME), position));
-        }
+    pub(in crate::queue) fn changes(&self) -> u64 {
+        self.changes
     }
 
-    pub(in crate::queue) fn poll_timeout(&self) -> Option<Millis> {
-        [self.delayed.first(), self.parked.first(), self.reservations.first()]
-            .into_iter()
-            .flatten()
-            .map(|(time, _)| *time)
-            .min()
-    }
-
-    pub(super) fn handle_timeout(&mut self, now: Millis) {
-        while let Some(position) = pop_due(&mut self.delayed, now) {
-            self.place(position, now);
-        }
-        while let Some(position) = pop_due(&mut self.reservations, now) {
-            self.share_reservation(position);
-        }
-        while let Some(position) = pop_due(&mut self.parked, now) {
-            self.dying.push(position);
-        }
+    pub(in crate::queue) fn has_saved(&self, changes: u64) -> bool {
+        self.saved_changes >= changes
     }
 
     pub(in crate::queue) fn needs_save(&self) -> bool {
@@ -290,32 +202,36 @@ impl Window {
         let finished: BTreeSet<_> = self.acknowledged.iter().chain(&self.dying[..dead]).collect();
         progress.cursor = self.cursor;
         progress.notes.clone_from(&self.notes);
+        progress.backlog.remove_all(self.discarded);
         for position in &finished {
             progress.backlog.remove(self.entries[position].item.size());
             progress.notes.remove(position);
         }
-        progress.unfinished.clear();
         let loaded = self.entries.keys().filter(|position| !finished.contains(position));
-        for range in loaded.map(|position| *position..position + 1).chain(self.unread.iter().cloned()) {
-            match progress.unfinished.last_mut() {
-                Some(last) if last.end == range.start => last.end = range.end,
-                _ => progress.unfinished.push(range),
+        let unfinished = &mut progress.unfinished;
+        unfinished.clear();
+        unfinished.extend(loaded.map(|position| *position..position + 1));
+        unfinished.extend(self.skipped.ranges().chain(self.unread.ranges()));
+        unfinished.sort_by_key(|range| range.start);
+        unfinished.dedup_by(|range, previous| {
+            let is_adjacent = previous.end == range.start;
+            if is_adjacent {
+                previous.end = range.end;
             }
-        }
-        Checkpoint { changes: self.changes, acknowledged: self.acknowledged.len(), dead }
+            is_adjacent
+        });
+        Checkpoint { changes: self.changes, acknowledged: self.acknowledged.len(), dead, discarded: self.discarded }
     }
 
-    pub(super) fn on_saved(&mut self, Checkpoint { changes, acknowledged, dead }: Checkpoint, now: Millis) {
+    pub(super) fn on_saved(&mut self, checkpoint: Checkpoint, has_annex: bool, now: Millis) {
+        let Checkpoint { changes, acknowledged, dead, discarded } = checkpoint;
         self.saved_changes = changes;
-        let finished: Vec<_> = self.acknowledged.drain(..acknowledged).chain(self.dying.drain(..dead)).collect();
+        self.lacks_marks = !has_annex;
+        self.discarded.remove_all(discarded);
+        let finished: Vec<_> = self.dying.drain(..dead).chain(self.acknowledged.drain(..acknowledged)).collect();
         for position in finished {
-            let entry = self.entries.remove(&position).expect("a message finishes once");
-            self.size -= entry.item.size();
             self.notes.remove(&position);
-            match entry.next {
-                Some(next) => self.place(next, now),
-                None => _ = self.last_of_key.remove(&entry.item.key),
-            }
+            self.remove_entry(position, now);
         }
     }
 
@@ -325,7 +241,8 @@ impl Window {
         ConsumerStats {
             oldest_age: oldest.map(|entry| Duration::from_millis(now.saturating_sub(entry.time))),
             running: self.running() as u64,
-            workers: self.workers.len() as u64,
+            workers: self.calls.len() as u64,
+            repeated_runs: self.repeated_runs,
             error: self
                 .notes
                 .keys()
@@ -334,9 +251,4 @@ impl Window {
             ..ConsumerStats::default()
         }
     }
-}
-
-fn pop_due(times: &mut BTreeSet<(Millis, Position)>, now: Millis) -> Option<Position> {
-    times.first().filter(|(time, _)| *time <= now)?;
-    times.pop_first().map(|(_, position)| position)
 }

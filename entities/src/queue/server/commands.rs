@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use super::task::{Applied, Task};
 use crate::protocol::Rejection;
-use crate::queue::protocol::{Command, Failure, LetterAction, LetterInfo, LetterPage, Listed, Reply};
+use crate::queue::item::Items;
+use crate::queue::protocol::{Command, Failure, LetterAction, LetterInfo, LetterPage, Listed, Options, Reply, Source};
 use crate::queue::section::{Draft, Window};
 use crate::queue::stored::Position;
 
@@ -16,14 +17,9 @@ impl Task {
     /// Leaves the draft unchanged if it fails.
     pub(super) async fn apply(&self, command: &Command, draft: &mut Draft) -> Result<Applied, Failure> {
         match command {
-            Command::Append { items, source } => {
-                if let Some(damage) = self.shared.damage() {
-                    return Err(Failure::Store(damage));
-                }
-                if !self.with(|section, _| section.append(draft, &items.0, *source))? {
-                    return Ok(Applied::Now(Reply::Done));
-                }
-            }
+            Command::Append { items, source } => return self.append(items, *source, &Options::default(), draft).await,
+            Command::AppendWith { items, source, options } => return self.append(items, *source, options, draft).await,
+            Command::Discard(discard) => return self.discard(discard, draft).await,
             Command::Release(hold) => {
                 draft.state.ids.release(*hold);
                 return Ok(Applied::Now(Reply::Done));
@@ -50,6 +46,22 @@ impl Task {
             }
         }
         Ok(Applied::AfterSave(Reply::Done))
+    }
+
+    async fn append(
+        &self,
+        items: &Items,
+        source: Source,
+        options: &Options,
+        draft: &mut Draft,
+    ) -> Result<Applied, Failure> {
+        if let Some(damage) = self.shared.damage() {
+            return Err(Failure::Store(damage));
+        }
+        self.take_census(&draft.state).await.map_err(Failure::of_store)?;
+        let appended = self.with(|section, now| section.append(draft, &items.0, source, options, now))?;
+        let reply = if appended.is_duplicate { Reply::Duplicate } else { Reply::Done };
+        Ok(if appended.needs_save { Applied::AfterSave(reply) } else { Applied::Now(reply) })
     }
 
     async fn remove_consumer(&self, name: &str, draft: &mut Draft) -> Result<Reply, Failure> {

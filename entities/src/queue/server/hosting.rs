@@ -47,15 +47,15 @@ impl QueueHosting {
         Self { startup, server, manages_dead_letters: false }
     }
 
-    /// Lets `distribute dead-letters` list, retry and delete dead letters. It shows their keys and errors. By default it
-    /// cannot. This is no access control: each member can do the same through a [`Consumer`](crate::queue::Consumer).
+    /// Lets the tool list, retry and delete dead letters, and cancel and purge messages. It shows their keys and errors. By
+    /// default it cannot. This is no access control: each member can do the same through a [`Consumer`](crate::queue::Consumer).
     pub fn manage_dead_letters(self) -> Self {
         Self { manages_dead_letters: true, ..self }
     }
 
-    /// Sets the time that running jobs get when their messages move to another host. The default is 2 s. Keep it below
-    /// [`Config::shutdown_timeout`](distribute::Config::shutdown_timeout). Longer jobs are dropped, and run again. A host that
-    /// drains first waits for the jobs of its own node.
+    /// Sets the time for which a move to another host waits for running jobs. The default is 2 s. Keep it below
+    /// [`Config::shutdown_timeout`](distribute::Config::shutdown_timeout). Longer jobs continue, unless their worker or one of the
+    /// two hosts has 0.1.3. A host that drains first waits for the jobs of its own node.
     pub fn move_timeout(mut self, timeout: Duration) -> Self {
         self.startup.settings.move_timeout = timeout.min(LONGEST);
         self
@@ -93,7 +93,7 @@ impl QueueHosting {
         server.host.set(&host);
         let node = startup.node()?;
         if manages_dead_letters {
-            server.clone().serve_dead_letters(&node).map_err(HostError::Node)?;
+            server.clone().serve_tool(&node).map_err(HostError::Node)?;
         }
         #[cfg(feature = "metrics")]
         tokio::spawn(super::metrics::publish(server.clone(), host.clone(), node.name().clone()));
@@ -104,6 +104,7 @@ impl QueueHosting {
             tokio::select! {
                 biased;
                 () = host.stopped() => {}
+                () = server.watch_other_hosts(&host) => {}
                 _ = join(server.finish_jobs(&host, &workers, duty), server.follow_shards(&host)) => {}
             }
         });

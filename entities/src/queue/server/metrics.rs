@@ -39,6 +39,7 @@ fn only_names(stats: &QueueStats) -> QueueStats {
 fn record(node: &NodeName, queue: &QueueStats) {
     let labels = [Label::new("node", node.to_string()), Label::new("queue", queue.name.clone())];
     set(&labels, "size_bytes", Unit::Bytes, "Size that counts towards the limit", queue.size as f64);
+    set(&labels, "delayed", Unit::Count, "Messages whose delay has not ended", queue.delayed as f64);
     set(&labels, "full", Unit::Count, "1 if the queue refuses some keys", queue.is_full.into());
     set(&labels, "stopped", Unit::Count, "1 if a part of the queue is unreadable", queue.error.is_some().into());
     for (name, consumer) in &queue.consumers {

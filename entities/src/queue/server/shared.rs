@@ -2,7 +2,6 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
-use std::time::SystemTime;
 
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
@@ -10,8 +9,8 @@ use tokio::time::Instant;
 use crate::error::StoreError;
 use crate::lock;
 use crate::queue::name::SectionKey;
-use crate::queue::section::{Ids, Section, Window, WorkerId};
-use crate::queue::stored::{Millis, State};
+use crate::queue::section::{CallId, Section, Window};
+use crate::queue::stored::{Millis, system_time};
 use crate::queue::{QueueStats, TARGET};
 use crate::shards::Shards;
 
@@ -21,7 +20,7 @@ pub(super) struct Shared {
     loaded: Mutex<Option<Loaded>>,
     /// Reason why the section cannot read its state or a record, and therefore refuses messages.
     damage: Mutex<Option<StoreError>>,
-    last_worker: AtomicU64,
+    last_call: AtomicU64,
     /// Wakes the task.
     pub(super) has_work: Notify,
     /// Wakes the calls of the workers.
@@ -42,15 +41,14 @@ impl Shared {
             host,
             loaded: Mutex::default(),
             damage: Mutex::default(),
-            last_worker: AtomicU64::new(0),
+            last_call: AtomicU64::new(0),
             has_work: Notify::new(),
             changed: watch::Sender::default(),
         }
     }
 
-    pub(super) fn load(&self, state: State, ids: Ids) {
-        let start = state.time.max(SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as Millis);
-        let section = Section::new(self.key.clone(), state, ids, start);
+    pub(super) fn load(&self, section: Section) {
+        let start = section.state().time.max(system_time());
         *lock(&self.loaded) = Some(Loaded { section, start, started: Instant::now() });
     }
 
@@ -76,8 +74,8 @@ impl Shared {
         running.unwrap_or(0)
     }
 
-    pub(super) fn next_worker(&self) -> WorkerId {
-        WorkerId(self.last_worker.fetch_add(1, Ordering::Relaxed) + 1)
+    pub(super) fn next_call(&self) -> CallId {
+        CallId(self.last_call.fetch_add(1, Ordering::Relaxed) + 1)
     }
 
     pub(super) fn damage(&self) -> Option<StoreError> {

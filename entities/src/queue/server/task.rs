@@ -16,19 +16,24 @@ use crate::phase::Phase;
 use crate::protocol::Rejection;
 use crate::queue::TARGET;
 use crate::queue::protocol::{Command, Failure, Reply};
-use crate::queue::section::{Draft, Section, Window};
+use crate::queue::section::{Draft, MAX_OBSOLETE, Section, Window};
 use crate::queue::stored::Millis;
 use crate::shards::{OwnedKey, SaveFailure};
 
 const RETRY_MILLIS: Millis = RETRY_DELAY.as_millis() as Millis;
 
-/// Maximum number of commands in one round, and of the pages that it sweeps.
+/// Maximum number of commands in one round.
 const MAX_COMMANDS: usize = 4096;
-const MAX_SWEPT_PAGES: usize = 16;
 
 /// Number of obsolete records that are removed at once. Fewer ones wait for others.
 const MANY_OBSOLETE: usize = 32;
 const REMOVAL_DELAY: Millis = 1000;
+
+/// Time between two checks of the workers that have jobs and no call.
+const ABSENCE_INTERVAL: Millis = 250;
+
+/// Size of the messages of a round [`Round::OnlyDue`], in bytes.
+const DUE_SIZE: usize = 32 << 10;
 
 type ReplySender = oneshot::Sender<Result<Reply, Failure>>;
 
@@ -42,6 +47,8 @@ pub(super) struct Input {
 pub(super) enum Applied {
     Now(Reply),
     AfterSave(Reply),
+    /// The command changes a window, which the draft has read already.
+    BeforeNextDraft,
 }
 
 pub(super) struct Task {
@@ -51,7 +58,12 @@ pub(super) struct Task {
     inputs: mpsc::Receiver<Input>,
     /// The input that has woken the task.
     first_input: Option<Input>,
+    /// The inputs for [`Applied::BeforeNextDraft`].
+    discards: Vec<Input>,
     store_full: watch::Receiver<()>,
+    host_full: watch::Receiver<()>,
+    /// Whether the host has just asked unused sections to end.
+    is_unwanted: bool,
     /// Whether a write may still take effect. The next save decides that.
     pub(super) is_unsure: bool,
     /// At most one. It runs beside the rounds, so that senders do not wait for it.
@@ -64,7 +76,8 @@ pub(super) struct Task {
 struct Times {
     reads_from: Millis,
     saves_from: Millis,
-    dead_letters_from: Millis,
+    /// For dead letters, and for delayed messages that are due.
+    records_from: Millis,
     removals_from: Millis,
     obsolete_since: Option<Millis>,
     store_full_at: Option<Millis>,
@@ -78,6 +91,8 @@ enum Round {
     Ordinary,
     /// Has no records, so that a store that refuses them still gets the acknowledgements that make room.
     OnlyState,
+    /// Appends a few delayed messages, which may be all that fills the store.
+    OnlyDue,
     Last,
 }
 
@@ -89,13 +104,17 @@ impl Task {
         inputs: mpsc::Receiver<Input>,
     ) -> Self {
         let store_full = server.store_full.subscribe();
+        let host_full = server.host_full.subscribe();
         Self {
             server,
             shared,
             owned,
             inputs,
             first_input: None,
+            discards: Vec::new(),
             store_full,
+            host_full,
+            is_unwanted: false,
             is_unsure: false,
             removal: JoinSet::new(),
             times: Times::default(),
@@ -115,6 +134,10 @@ impl Task {
         self.shared.with(run).expect("only the task unloads its section")
     }
 
+    pub(super) fn with_window<T>(&self, consumer: &str, run: impl FnOnce(&mut Window, Millis) -> T) -> T {
+        self.with(|section, now| run(section.windows.get_mut(consumer).expect("only a draft removes it"), now))
+    }
+
     fn now(&self) -> Millis {
         self.with(|_, now| now)
     }
@@ -131,6 +154,7 @@ impl Task {
             };
             self.shared.unload();
             self.removal = JoinSet::new();
+            self.discards.clear();
             let reject = async {
                 while let Some(input) = self.inputs.recv().await {
                     let _ = input.reply.send(Err(failure.clone()));
@@ -140,19 +164,31 @@ impl Task {
         }
     }
 
-    /// Runs until the shard closes. A section that has never been stored ends when it is idle.
+    /// Runs until the shard closes. An idle section ends if it has never been stored, or if its host needs the room.
     async fn serve(&mut self) -> Result<(), Outdated> {
         while !self.close_if_due() {
-            if !self.round(Round::Ordinary).await? && !self.round(Round::OnlyState).await? {
-                self.times.saves_from = self.now() + RETRY_MILLIS;
+            if !self.round(Round::Ordinary).await? {
+                self.save_less().await?;
             }
             self.remove_obsolete();
-            if !self.is_stored() && !self.is_unsure && self.inputs.is_empty() {
+            let makes_room = std::mem::take(&mut self.is_unwanted) && self.with(|section, _| section.is_unused());
+            let is_idle = !self.is_unsure && self.inputs.is_empty() && self.discards.is_empty();
+            if is_idle && (makes_room || !self.is_stored()) {
                 return Ok(());
             }
             self.wait().await;
         }
         self.round(Round::Last).await.map(drop)
+    }
+
+    /// Makes the progress that a full store allows.
+    async fn save_less(&mut self) -> Result<(), Outdated> {
+        if !self.round(Round::OnlyState).await? {
+            self.times.saves_from = self.now() + RETRY_MILLIS;
+        } else if self.with(|section, now| section.is_stuck_with_due(now)) {
+            self.round(Round::OnlyDue).await?;
+        }
+        Ok(())
     }
 
     fn is_stored(&self) -> bool {
@@ -172,7 +208,7 @@ impl Task {
             section.windows.values_mut().for_each(Window::close);
             let is_due = phase >= Phase::Stopped || section.windows.values().all(|window| window.running() == 0);
             if is_due {
-                section.windows.values_mut().for_each(|window| window.detach_all(now));
+                section.windows.values_mut().for_each(|window| window.hand_over(now));
             }
             is_due
         })
@@ -181,51 +217,31 @@ impl Task {
     /// Returns false if the store has refused the save.
     async fn round(&mut self, round: Round) -> Result<bool, Outdated> {
         let may_read = round != Round::Last && self.now() >= self.times.reads_from;
-        let filled = if may_read { self.fill_windows().await } else { Ok(()) };
+        let mut replies = self.apply_discards().await;
+        let mut read = if may_read { self.fill_windows().await } else { Ok(()) };
+        self.shared.check_workers();
         // The rest is for the state and the last addition.
-        let room = self.shared.host.max_batch_size().div_ceil(4);
-        let mut draft = self.with(|section, now| section.draft(now, room, now >= self.times.dead_letters_from));
+        let room = if round == Round::OnlyDue { DUE_SIZE } else { self.shared.host.max_batch_size().div_ceil(4) };
+        let is_complete = matches!(round, Round::Ordinary | Round::Last);
+        let adds_records = is_complete && self.now() >= self.times.records_from;
+        let mut draft = self.with(|section, now| section.draft(now, room, adds_records));
         self.shared.changed.send_replace(());
         draft.needs_save |= self.is_unsure || round == Round::Last && self.is_stored();
-        let replies = if round == Round::OnlyState { Vec::new() } else { self.apply_inputs(&mut draft).await };
-        if may_read {
-            let swept = self.sweep(&mut draft).await;
-            self.on_read(filled.and(swept));
+        if may_read && (adds_records || round == Round::OnlyDue) {
+            read = read.and(self.release_delayed(&mut draft).await);
         }
-        let saved = self.save(draft).await?;
+        if is_complete {
+            replies.extend(self.apply_inputs(&mut draft).await);
+        }
+        if may_read {
+            let swept = self.sweep(&mut draft, self.times.store_full_at).await;
+            self.on_read(read.and(swept));
+        }
+        let saved = self.save(draft, round).await?;
         for (sender, reply) in replies {
             let _ = sender.send(saved.clone().map(|()| reply));
         }
         Ok(saved.is_ok())
-    }
-
-    async fn fill_windows(&self) -> Result<(), StoreError> {
-        let wanted: Vec<_> = self.with(|section, _| {
-            let end = section.state().log.positions.end;
-            section.windows.iter().filter_map(|(name, window)| Some((name.clone(), window.wanted(end)?))).collect()
-        });
-        let mut result = Ok(());
-        for (name, position) in wanted {
-            match self.read_chunks(position).await {
-                Ok(chunks) => self.with(|section, now| {
-                    section.windows.get_mut(&name).expect("only a draft removes it").load(&chunks, now)
-                }),
-                Err(error) if error.is_permanent() => result = Err(error),
-                Err(error) => return Err(error),
-            }
-        }
-        result
-    }
-
-    async fn sweep(&self, draft: &mut Draft) -> Result<(), StoreError> {
-        let store_full_at = self.times.store_full_at;
-        for _ in 0..MAX_SWEPT_PAGES {
-            if draft.state.sweep_time(store_full_at).is_none_or(|time| time > draft.state.time) {
-                break;
-            }
-            draft.sweep(&self.read_chunks(draft.state.log.positions.start).await?, store_full_at);
-        }
-        Ok(())
     }
 
     fn on_read(&mut self, result: Result<(), StoreError>) {
@@ -244,7 +260,21 @@ impl Task {
             match self.apply(&command, draft).await {
                 Ok(Applied::AfterSave(reply)) => replies.push((input.reply, reply)),
                 Ok(Applied::Now(reply)) => _ = input.reply.send(Ok(reply)),
+                Ok(Applied::BeforeNextDraft) => self.discards.push(input),
                 Err(failure) => _ = input.reply.send(Err(failure)),
+            }
+        }
+        replies
+    }
+
+    async fn apply_discards(&mut self) -> Vec<(ReplySender, Reply)> {
+        let mut replies = Vec::new();
+        for Input { command, reply } in std::mem::take(&mut self.discards) {
+            let command = command.upgrade();
+            let Some(Command::Discard(discard)) = command.as_deref() else { continue };
+            match self.discard_backlog(discard).await {
+                Ok(discarded) => replies.push((reply, Reply::Discarded(discarded))),
+                Err(failure) => _ = reply.send(Err(failure)),
             }
         }
         replies
@@ -254,17 +284,18 @@ impl Task {
         self.first_input.take().or_else(|| self.inputs.try_recv().ok())
     }
 
-    async fn save(&mut self, mut draft: Draft) -> Result<Result<(), Failure>, Outdated> {
+    async fn save(&mut self, mut draft: Draft, round: Round) -> Result<Result<(), Failure>, Outdated> {
         let dead_letters = draft.new_dead_letters();
+        let mut annex = None;
         if draft.needs_save {
-            let (state, records) = self.with(|section, _| section.seal(&mut draft));
-            match self.owned.save(state, records).await {
-                Ok(()) => self.is_unsure = false,
+            annex = match self.write(&mut draft, round == Round::OnlyDue).await {
+                Ok(annex) => annex,
                 Err(SaveFailure::Refused(error, effect)) => return Ok(Err(self.on_refusal(error, effect))),
                 Err(SaveFailure::Outdated) => return Err(Outdated),
-            }
+            };
+            self.is_unsure = false;
         }
-        self.with(|section, now| section.commit(draft, now));
+        self.with(|section, now| section.commit(draft, annex, now));
         self.shared.changed.send_replace(());
         if dead_letters > 0 {
             tracing::warn!(target: TARGET, queue = self.shared.key.queue(), count = dead_letters, "dead letters stored");
@@ -272,13 +303,35 @@ impl Task {
         Ok(Ok(()))
     }
 
-    fn on_refusal(&mut self, error: StoreError, effect: Effect) -> Failure {
+    /// Returns the name of the new annex. It is left out if a full store would refuse the acknowledgements because of it.
+    async fn write(&mut self, draft: &mut Draft, is_replacement: bool) -> Result<Option<String>, SaveFailure> {
+        let (state, mut records) = self.with(|section, _| section.seal(draft));
+        let Some(annex) = self.with(|section, _| section.changed_annex(draft)) else {
+            return self.owned.save(state, records, is_replacement).await.map(|()| None);
+        };
+        let name = annex.name.clone();
+        let is_only_record = records.is_empty();
+        records.push(annex);
+        match self.owned.save(state.clone(), records, is_replacement).await {
+            Err(SaveFailure::Refused(error, Effect::NotDone)) if is_only_record => {
+                self.report_if_full(&error);
+                self.owned.save(state, Vec::new(), false).await.map(|()| None)
+            }
+            saved => saved.map(|()| Some(name)),
+        }
+    }
+
+    fn report_if_full(&mut self, error: &StoreError) {
         let now = self.now();
-        self.times.dead_letters_from = now + RETRY_MILLIS;
         if matches!(error, StoreError::Full(_)) && self.times.store_full_at.is_none_or(|at| now >= at + RETRY_MILLIS) {
             self.times.store_full_at = Some(now);
             self.server.store_full.send_replace(());
         }
+    }
+
+    fn on_refusal(&mut self, error: StoreError, effect: Effect) -> Failure {
+        self.times.records_from = self.now() + RETRY_MILLIS;
+        self.report_if_full(&error);
         if effect == Effect::NotDone {
             return Failure::Store(error);
         }
@@ -315,14 +368,17 @@ impl Task {
     }
 
     /// Returns the time at which the next round has work of its own.
-    fn next_round(&self, section: &Section) -> Option<Millis> {
-        let Times { reads_from, saves_from, dead_letters_from, store_full_at, .. } = self.times;
+    fn next_round(&self, section: &Section, now: Millis) -> Option<Millis> {
+        let Times { reads_from, saves_from, records_from, store_full_at, .. } = self.times;
         let state = section.state();
         let windows = || section.windows.values();
+        let next_due = section.next_due().filter(|_| state.obsolete.len() < MAX_OBSOLETE);
         let times = [
             (self.is_unsure || windows().any(Window::needs_save) || state.can_unpin()).then_some(saves_from),
-            windows().any(Window::has_dead_letters).then_some(dead_letters_from),
-            windows().any(|window| window.wanted(state.log.positions.end).is_some()).then_some(reads_from),
+            windows().any(Window::has_dead_letters).then_some(records_from),
+            windows().any(|window| window.needs_read(state.log.positions.end)).then_some(reads_from),
+            windows().any(Window::has_absent).then_some(now + ABSENCE_INTERVAL),
+            next_due.map(|due| due.max(reads_from).max(records_from)),
             state.sweep_time(store_full_at).map(|time| time.max(reads_from).max(saves_from)),
             windows().filter_map(Window::poll_timeout).min(),
         ];
@@ -332,9 +388,9 @@ impl Task {
     async fn wait(&mut self) {
         tokio::task::consume_budget().await;
         let removal = self.removal_time();
-        let (round, now) = self.with(|section, now| (self.next_round(section), now));
+        let (round, now) = self.with(|section, now| (self.next_round(section, now), now));
         let next = round.into_iter().chain(removal).min().unwrap_or(Millis::MAX);
-        if next <= now || self.first_input.is_some() {
+        if next <= now || self.first_input.is_some() || !self.discards.is_empty() {
             return;
         }
         tokio::select! {
@@ -344,6 +400,7 @@ impl Task {
             Some(removed) = self.removal.join_next() => self.on_removal(removed),
             () = self.shared.has_work.notified() => {}
             Ok(()) = self.owned.phase.changed() => {}
+            Ok(()) = self.host_full.changed() => self.is_unwanted = true,
             () = sleep(Duration::from_millis(next - now).min(LONGEST)) => {}
         }
     }

@@ -5,13 +5,16 @@ use std::sync::Arc;
 use distribute::error::SendError;
 use distribute::rpc::{RequestStream, StreamSender};
 use tokio::sync::Notify;
+use tokio::time::Instant;
 
 use super::Server;
 use super::shared::Shared;
-use crate::queue::item::{Items, PAGE_SIZE};
-use crate::queue::protocol::{Command, Failure, FromWorker, Offer, Open, Outcome, Reply, ToWorker};
-use crate::queue::section::{Departure, Window, WorkerId};
-use crate::queue::stored::{Millis, Position};
+use crate::queue::cause::UNDECODABLE;
+use crate::queue::item::{Items, MessageId, PAGE_SIZE};
+use crate::queue::protocol::work::{FromWorker, Open, Outcome, ToWorker};
+use crate::queue::protocol::{Command, Failure, Reply};
+use crate::queue::section::{CallId, Departure, Terms, Window};
+use crate::queue::stored::{Millis, WorkerId};
 
 pub(super) async fn serve(
     server: Arc<Server>,
@@ -19,17 +22,18 @@ pub(super) async fn serve(
     mut requests: RequestStream<FromWorker>,
     mut responses: StreamSender<ToWorker>,
 ) {
-    let attached = Attached::new(&server, open).await;
-    let first = match &attached {
-        Ok(Some(_)) => ToWorker::Opened(Ok(())),
-        Ok(None) => ToWorker::NoConsumer,
-        Err(failure) => ToWorker::Opened(Err(failure.clone())),
+    let first = if open.age.is_some() { ToWorker::Joined } else { ToWorker::Opened(Ok(())) };
+    let worker = match Attached::new(&server, open).await {
+        Ok(worker) => worker,
+        Err(refusal) => return drop(responses.send(refusal).await),
     };
-    let (Ok(Some(worker)), Ok(())) = (attached, responses.send(first).await) else { return };
+    if responses.send(first).await.is_err() {
+        return;
+    }
     // The worker reads no responses while it waits for this node to read, so neither half may wait for the other.
     tokio::select! {
         biased;
-        () = worker.shared.host.lease_ended() => worker.detach(Departure::Orderly),
+        () = worker.shared.host.lease_ended() => worker.detach(Departure::Suspended),
         departure = worker.read(&mut requests) => worker.detach(departure),
         _ = worker.write(&mut responses) => return,
     }
@@ -40,31 +44,39 @@ pub(super) async fn serve(
     }
 }
 
-/// A worker in the window of its consumer. Dropping it counts as the loss of the worker.
+/// A worker in the window of its consumer. Dropping it counts as the loss of its call.
 struct Attached {
     shared: Arc<Shared>,
     consumer: String,
-    id: WorkerId,
-    has_taken: Notify,
+    id: CallId,
+    may_respond: Notify,
 }
 
 impl Attached {
-    /// Returns `None` if the section lacks the consumer.
-    async fn new(server: &Arc<Server>, open: Open) -> Result<Option<Self>, Failure> {
-        let Open { section, consumer, max_attempts, max_message_size } = open;
-        let section = server.section(&section)?;
-        let loaded = section.ask(Arc::new(Command::Stats)).await?;
-        if !matches!(loaded, Reply::Stats(stats) if stats.consumers.contains_key(&consumer)) {
-            return Ok(None);
-        }
+    /// Fails with the only response.
+    async fn new(server: &Arc<Server>, open: Open) -> Result<Self, ToWorker> {
+        let Open { section, consumer, max_attempts, max_message_size, age } = open;
+        let failed = |failure| ToWorker::Opened(Err(failure));
+        let arrived = Instant::now();
+        let section = server.section(&section).map_err(failed)?;
+        let loaded = section.ask(Arc::new(Command::Stats)).await.map_err(failed)?;
         let shared = section.shared;
+        if !matches!(loaded, Reply::Stats(stats) if stats.consumers.contains_key(&consumer)) {
+            let age = age.ok_or(ToWorker::NoConsumer)?.saturating_add(arrived.elapsed().as_millis() as Millis);
+            let was_removed = shared.with(|section, now| section.was_removed_after(&consumer, now.saturating_sub(age)));
+            return Err(if was_removed == Some(true) {
+                failed(Failure::ConsumerRemoved)
+            } else {
+                ToWorker::NoConsumer
+            });
+        }
         let page_size = (max_message_size / 2).min(PAGE_SIZE.min(shared.host.max_batch_size()) as u64) as usize;
-        let worker = Self { id: shared.next_worker(), shared, consumer, has_taken: Notify::new() };
-        worker
-            .with_window(|window, now| window.attach(worker.id, max_attempts, page_size, now))
-            .ok_or(Failure::MOVED)?;
+        let old_worker = age.is_none().then(|| WorkerId(MessageId::random()));
+        let terms = Terms { max_attempts, page_size, old_worker };
+        let worker = Self { id: shared.next_call(), shared, consumer, may_respond: Notify::new() };
+        worker.with_window(|window, now| window.attach(worker.id, terms, now)).ok_or_else(|| failed(Failure::MOVED))?;
         worker.shared.has_work.notify_one();
-        Ok(Some(worker))
+        Ok(worker)
     }
 
     fn with_window<T>(&self, run: impl FnOnce(&mut Window, Millis) -> T) -> Option<T> {
@@ -73,7 +85,7 @@ impl Attached {
 
     /// Returns `None` if the worker is no longer attached.
     fn with<T>(&self, run: impl FnOnce(&mut Window, Millis) -> T) -> Option<T> {
-        self.with_window(|window, now| window.has_worker(self.id).then(|| run(window, now)))?
+        self.with_window(|window, now| window.has_call(self.id).then(|| run(window, now)))?
     }
 
     fn detach(&self, departure: Departure) {
@@ -84,54 +96,48 @@ impl Attached {
     async fn read(&self, requests: &mut RequestStream<FromWorker>) -> Departure {
         loop {
             match requests.next().await {
-                Some(Ok(FromWorker::Take(accepted))) => self.on_take(accepted),
-                Some(Ok(FromWorker::Outcomes(outcomes))) => self.on_outcomes(outcomes),
+                Some(Ok(request)) => self.on_request(request),
                 Some(Err(_)) => return Departure::Lost,
                 None => return Departure::Orderly,
             }
         }
     }
 
-    fn on_take(&self, accepted: Offer) {
-        self.with(|window, _| window.on_take(self.id, accepted));
-        self.has_taken.notify_one();
-        let has_work = self.shared.with(|section, _| {
-            let end = section.state().log.positions.end;
-            section
-                .windows
-                .get(&self.consumer)
-                .is_some_and(|window| window.needs_save() || window.wanted(end).is_some())
-        });
-        if has_work == Some(true) {
+    fn on_request(&self, request: FromWorker) {
+        let may_free_messages = matches!(request, FromWorker::Outcomes(_) | FromWorker::Announce(_));
+        if !matches!(request, FromWorker::Outcomes(_)) {
+            self.may_respond.notify_one();
+        }
+        self.with(|window, now| window.on_request(self.id, request, now));
+        if may_free_messages || self.needs_round() {
             self.shared.has_work.notify_one();
         }
     }
 
-    fn on_outcomes(&self, outcomes: Vec<(Position, Outcome)>) {
-        self.with(|window, now| {
-            for (position, outcome) in outcomes {
-                window.on_outcome(self.id, position, outcome, now);
-            }
+    fn needs_round(&self) -> bool {
+        let needs_round = self.shared.with(|section, _| {
+            let end = section.state().log.positions.end;
+            section.windows.get(&self.consumer).is_some_and(|window| window.needs_save() || window.needs_read(end))
         });
-        self.shared.has_work.notify_one();
+        needs_round == Some(true)
     }
 
     async fn write(&self, responses: &mut StreamSender<ToWorker>) -> Result<(), SendError> {
         let mut changed = self.shared.changed.subscribe();
         // After a pause of the process, this may run before the timer of the lease.
         while self.shared.host.has_lease()
-            && let Some(response) = self.with(|window, _| window.poll_response(self.id))
+            && let Some(response) = self.with(|window, now| window.poll_response(self.id, now))
         {
             match response {
                 Some(response) => self.send(responses, response).await?,
                 None => tokio::select! {
                     biased;
-                    () = self.has_taken.notified() => {}
+                    () = self.may_respond.notified() => {}
                     _ = changed.changed() => {}
                 },
             }
         }
-        self.detach(Departure::Orderly);
+        self.detach(Departure::Suspended);
         Ok(())
     }
 
@@ -139,10 +145,9 @@ impl Attached {
     async fn send(&self, responses: &mut StreamSender<ToWorker>, response: ToWorker) -> Result<(), SendError> {
         let runs = if let ToWorker::Jobs(runs, _) = &response { runs.clone() } else { Vec::new() };
         match responses.send(response).await {
-            Err(error @ SendError::TooLarge { .. }) => {
-                self.on_outcomes(
-                    runs.iter().map(|run| (run.position, Outcome::Undecodable(error.to_string()))).collect(),
-                );
+            Err(error @ SendError::TooLarge { .. }) if !runs.is_empty() => {
+                let outcome = Outcome::Undecodable(format!("{UNDECODABLE}: {error}"));
+                self.on_request(FromWorker::Outcomes(runs.iter().map(|run| (run.position, outcome.clone())).collect()));
                 // Exactly one response frees the room of the worker.
                 if self.with(|window, _| window.is_settling(self.id)) == Some(true) {
                     return Ok(());

@@ -1,176 +1,278 @@
 //! The call of a worker to one section.
 
-use std::pin::pin;
+use std::time::Duration;
 
-use distribute::Bytes;
-use distribute::error::CodecError;
-use distribute::message::Envelope;
-use distribute::rpc::{RequestSender, ResponseStream};
+use distribute::__companion::{round_trip, silence};
+use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use futures_util::{FutureExt, StreamExt};
-use tokio::sync::{OwnedMutexGuard, OwnedSemaphorePermit};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
-use super::{Worker, job};
-use crate::BoxFuture;
+use super::Worker;
+use super::jobs::{DropCause, Event, Jobs, Outcomes};
+use super::room::Room;
+use super::stage::{Stage, Stages};
 use crate::queue::TARGET;
 use crate::queue::item::Items;
-use crate::queue::protocol::{FromWorker, MAX_OFFER, Offer, Outcome, Run, ToWorker};
+use crate::queue::protocol::work::{FromWorker, MAX_OFFER, Offer, Run, ToWorker};
 use crate::queue::requests::Streams;
-use crate::queue::stored::Position;
-use crate::queue::untyped::Untyped;
+use crate::{BoxFuture, lock};
 
-pub(super) struct Call<'a> {
+/// Time and number of outcomes after which a worker with jobs sends a heartbeat. The next tick makes that a second.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(900);
+const HEARTBEAT_OUTCOMES: usize = 512;
+
+/// Time in which the host must acknowledge a packet, and the round trips that extend it and the grace. The worker then
+/// gives up the call, so that it can use its room for other hosts, and report through them.
+const RESPONSE_TIME: Duration = Duration::from_secs(1);
+const ROUND_TRIPS: u32 = 6;
+
+pub(super) struct Call<'a, 'b> {
     worker: &'a Worker,
-    requests: RequestSender<FromWorker>,
-    responses: ResponseStream<ToWorker>,
+    jobs: &'b mut Jobs<'a>,
+    stages: &'b mut Stages<'a>,
+    streams: Streams,
     /// The open offers, which wait for room. They keep their place among the other calls of the worker.
     waiting: FuturesUnordered<BoxFuture<'a, Room>>,
-    /// The room of the jobs that are requested, or of the job that runs alone.
+    /// The room of the jobs that are requested.
     room: Option<Room>,
-    jobs: FuturesUnordered<BoxFuture<'a, (Position, Outcome)>>,
-    /// The last header. Its shape is compared with the type only once.
-    header: Option<(Bytes, Envelope)>,
+    requested_at: Instant,
+    /// Whether the host will send [`ToWorker::Settled`].
+    is_alone: bool,
+    next_heartbeat: Instant,
+    outcomes_since_heartbeat: usize,
+    awaits_saved: bool,
+    /// Times of the first and the last request since the host has acknowledged a packet.
+    unacknowledged: Option<(Instant, Instant)>,
 }
 
-struct Room {
-    permits: OwnedSemaphorePermit,
-    alone: Option<OwnedMutexGuard<()>>,
-}
+/// The call has ended, or the host is unresponsive or has violated the protocol.
+pub(super) struct Ended;
 
-/// The call has ended, or the host has violated the protocol.
-struct Ended;
-
-impl<'a> Call<'a> {
-    pub(super) fn new(worker: &'a Worker, (requests, responses): Streams) -> Self {
+impl<'a, 'b> Call<'a, 'b> {
+    pub(super) fn new(
+        worker: &'a Worker,
+        jobs: &'b mut Jobs<'a>,
+        stages: &'b mut Stages<'a>,
+        streams: Streams,
+    ) -> Self {
         Self {
             worker,
-            requests,
-            responses,
+            jobs,
+            stages,
+            streams,
             waiting: FuturesUnordered::new(),
             room: None,
-            jobs: FuturesUnordered::new(),
-            header: None,
+            requested_at: Instant::now(),
+            is_alone: false,
+            next_heartbeat: Instant::now() + HEARTBEAT_INTERVAL,
+            outcomes_since_heartbeat: 0,
+            awaits_saved: false,
+            unacknowledged: None,
         }
     }
 
-    pub(super) async fn run(mut self) {
-        if self.work().await.is_err() || self.drain().await.is_err() {
-            return;
+    /// Succeeds when the worker has stopped.
+    pub(super) async fn run(mut self) -> Result<(), Ended> {
+        let worked = self.work().await;
+        if self.streams.is_old {
+            self.jobs.clear();
         }
-        drop(self.jobs);
-        if self.requests.finish().is_ok() {
+        worked?;
+        let Streams { requests, mut responses, .. } = self.streams;
+        if requests.finish().is_ok() && self.stages.current != Stage::Ended {
             // The host ends the call when it has saved the outcomes.
-            let end = async { while let Some(Ok(_)) = self.responses.next().await {} };
+            let end = async { while let Some(Ok(_)) = responses.next().await {} };
             let _ = timeout(self.worker.report_timeout, end).await;
-        }
-    }
-
-    /// Takes jobs until the worker stops.
-    async fn work(&mut self) -> Result<(), Ended> {
-        let mut drains = pin!(self.worker.drains());
-        let mut is_dropped = pin!(self.worker.fatal_errors.closed());
-        loop {
-            tokio::select! {
-                biased;
-                () = &mut drains => return Ok(()),
-                () = &mut is_dropped => return Ok(()),
-                Some(first) = self.jobs.next() => self.report(first).await?,
-                Some(room) = self.waiting.next() => self.take(room).await?,
-                response = self.responses.next() => self.on_response(response.and_then(Result::ok).ok_or(Ended)?)?,
-            }
-        }
-    }
-
-    /// Waits for the running jobs, unless the worker is dropped.
-    async fn drain(&mut self) -> Result<(), Ended> {
-        self.waiting.clear();
-        let mut deadline = pin!(self.worker.drain_timed_out());
-        while !self.jobs.is_empty() {
-            tokio::select! {
-                biased;
-                Some(first) = self.jobs.next() => self.report(first).await?,
-                () = self.worker.fatal_errors.closed() => break,
-                () = &mut deadline => {
-                    let Untyped { queue, name, .. } = &*self.worker.consumer;
-                    let jobs = self.jobs.len();
-                    tracing::warn!(target: TARGET, queue, consumer = name, jobs, "jobs dropped at shutdown timeout");
-                    break;
-                }
-                response = self.responses.next() => drop(response.and_then(Result::ok).ok_or(Ended)?),
-            }
         }
         Ok(())
     }
 
-    fn on_response(&mut self, response: ToWorker) -> Result<(), Ended> {
+    async fn work(&mut self) -> Result<(), Ended> {
+        self.announce().await?;
+        loop {
+            if !self.is_alone {
+                self.jobs.settle();
+            }
+            if self.stages.current != Stage::Working && !self.jobs.are_running() {
+                if self.jobs.is_empty() || self.streams.is_old || self.stages.current == Stage::Ended {
+                    return Ok(());
+                }
+                if !self.awaits_saved {
+                    self.send_heartbeat().await?;
+                }
+            }
+            let needs_ticks = !self.streams.is_old && (self.room.is_some() || !self.jobs.is_empty());
+            let may_take = self.room.is_none() && !self.is_alone;
+            tokio::select! {
+                biased;
+                stage = self.stages.advance() => self.on_stage(stage).await?,
+                event = self.jobs.next_event(needs_ticks) => self.on_event(event).await?,
+                Some(room) = self.waiting.next(), if may_take => self.take(room).await?,
+                response = self.streams.responses.next() => self.on_response(response.and_then(Result::ok).ok_or(Ended)?).await?,
+            }
+        }
+    }
+
+    async fn announce(&mut self) -> Result<(), Ended> {
+        if self.streams.is_old {
+            self.jobs.clear();
+            return Ok(());
+        }
+        self.jobs.on_call_opened();
+        self.jobs.min_grace = self.worker.min_grace + self.path_time();
+        let (announcement, outcomes) = self.jobs.announce();
+        self.send(FromWorker::Announce(Box::new(announcement))).await?;
+        self.send_outcomes(outcomes).await
+    }
+
+    async fn on_stage(&mut self, stage: Stage) -> Result<(), Ended> {
+        self.waiting.clear();
+        let outcomes = if matches!(stage, Stage::Returning(_)) { self.jobs.stop() } else { Vec::new() };
+        self.send_outcomes(outcomes).await
+    }
+
+    async fn on_event(&mut self, event: Event) -> Result<(), Ended> {
+        match event {
+            Event::Ended(position, outcome) => {
+                let mut outcomes = vec![(position, outcome)];
+                outcomes.extend(std::iter::from_fn(|| self.jobs.try_next()));
+                self.send_outcomes(outcomes).await
+            }
+            Event::Tick { is_late } => self.on_tick(is_late).await,
+        }
+    }
+
+    async fn on_tick(&mut self, is_late: bool) -> Result<(), Ended> {
+        let now = Instant::now();
+        if is_late {
+            self.unacknowledged = self.unacknowledged.map(|_| (now, now));
+            self.next_heartbeat = now + HEARTBEAT_INTERVAL / 2;
+        }
+        self.check_host(now)?;
+        if let Some(position) = self.jobs.accompany() {
+            self.is_alone = false;
+            self.send(FromWorker::Accompanied(position)).await?;
+        }
+        if now >= self.next_heartbeat {
+            self.send_heartbeat().await?;
+        }
+        Ok(())
+    }
+
+    /// Uses the acknowledgements of QUIC, because a response may wait behind large jobs.
+    fn check_host(&mut self, now: Instant) -> Result<(), Ended> {
+        let Some((first, last)) = self.unacknowledged else { return Ok(()) };
+        let acknowledged_at = self.acknowledged_at();
+        if acknowledged_at >= Some(last) {
+            self.jobs.contact = last;
+            self.unacknowledged = None;
+        } else if acknowledged_at >= Some(first) {
+            self.jobs.contact = first;
+            self.unacknowledged = Some((last, last));
+        } else if now >= first + RESPONSE_TIME + self.path_time() {
+            tracing::debug!(target: TARGET, host = %self.streams.host, "worker gives up an unresponsive host");
+            *lock(&self.worker.unresponsive) = Some((self.streams.host.clone(), now));
+            return Err(Ended);
+        }
+        Ok(())
+    }
+
+    fn acknowledged_at(&self) -> Option<Instant> {
+        let silence = silence(&self.worker.node()?, &self.streams.host)?;
+        Instant::now().checked_sub(silence)
+    }
+
+    fn path_time(&self) -> Duration {
+        self.worker.node().map_or(Duration::ZERO, |node| ROUND_TRIPS * round_trip(&node, &self.streams.host))
+    }
+
+    async fn on_response(&mut self, response: ToWorker) -> Result<(), Ended> {
         match response {
+            // The end of the call returns these jobs.
+            ToWorker::Offer(_) | ToWorker::Jobs(..) if self.stages.current != Stage::Working => {}
             ToWorker::Offer(offer) if self.waiting.len() < 2 => {
-                self.waiting.push(Box::pin(wait_for_room(self.worker, offer)))
+                self.waiting.push(Box::pin(self.worker.rooms.wait_for(offer)))
             }
             ToWorker::Jobs(runs, items) => self.start(runs, items)?,
-            ToWorker::Settled => self.room = None,
-            ToWorker::Offer(_) | ToWorker::Opened(_) | ToWorker::NoConsumer => return Err(Ended),
+            ToWorker::Settled => {
+                self.is_alone = false;
+                self.room = None;
+            }
+            ToWorker::Saved { heartbeat, has_marks } => {
+                self.awaits_saved = false;
+                self.jobs.on_saved(heartbeat, has_marks);
+            }
+            ToWorker::Revoke(positions) => {
+                let outcomes = self.jobs.drop_handlers(&positions, DropCause::Revoked);
+                self.send_outcomes(outcomes).await?;
+            }
+            ToWorker::Offer(_) | ToWorker::Opened(_) | ToWorker::NoConsumer | ToWorker::Joined => return Err(Ended),
         }
         Ok(())
     }
 
     async fn take(&mut self, room: Room) -> Result<(), Ended> {
-        let accepted = if room.alone.is_some() { Offer::Alone } else { Offer::UpTo(room.permits.num_permits() as u32) };
-        self.room = Some(room);
-        self.requests.send(FromWorker::Take(accepted)).await.map_err(|_| Ended)
+        // Otherwise each section of a lost host would keep the room in turn.
+        let given_up =
+            lock(&self.worker.unresponsive).as_ref().filter(|(host, _)| *host == self.streams.host).map(|(_, at)| *at);
+        if given_up.is_some() && self.acknowledged_at() < given_up {
+            return Err(Ended);
+        }
+        self.requested_at = Instant::now();
+        let accepted = self.room.insert(room).accepted;
+        self.send(FromWorker::Take(accepted)).await
     }
 
     fn start(&mut self, runs: Vec<Run>, Items(items): Items) -> Result<(), Ended> {
-        let mut room = self.room.take().filter(|room| runs.len() <= room.permits.num_permits()).ok_or(Ended)?;
-        let is_alone = room.alone.is_some() && !runs.is_empty();
-        if runs.len() != items.len() || is_alone && runs.len() > 1 {
+        let mut room = self.room.take().ok_or(Ended)?;
+        let limit = if let Offer::UpTo(count) = room.accepted { count as usize } else { 1 };
+        if runs.len() != items.len() || runs.len() > limit {
             return Err(Ended);
         }
+        self.jobs.contact = self.jobs.contact.max(self.requested_at);
+        self.is_alone = room.alone.is_some() && !runs.is_empty();
         for (run, item) in runs.into_iter().zip(items) {
-            let permit = if is_alone { None } else { room.permits.split(1) };
-            let header = self.parse_header(&item.header);
-            self.jobs.push(Box::pin(job::supervise(self.worker, run, item, header, permit)));
+            self.jobs.start(run, item, &mut room);
         }
-        self.room = is_alone.then_some(room);
         Ok(())
     }
 
-    fn parse_header(&mut self, bytes: &Bytes) -> Result<Envelope, CodecError> {
-        match &self.header {
-            Some((known, header)) if known == bytes => Ok(header.clone()),
-            _ => Ok(self.header.insert((bytes.clone(), Envelope::from_bytes(bytes.clone())?)).1.clone()),
+    /// A request has at most one error, which keeps it small.
+    async fn send_outcomes(&mut self, mut outcomes: Outcomes) -> Result<(), Ended> {
+        if self.streams.is_old {
+            self.jobs.forget(outcomes.iter().map(|(position, _)| *position));
+            outcomes = outcomes
+                .into_iter()
+                .filter_map(|(position, outcome)| Some((position, outcome.for_old_host()?)))
+                .collect();
         }
-    }
-
-    /// Sends an outcome with the others that are ready. A request has at most one error, which keeps it small.
-    async fn report(&mut self, first: (Position, Outcome)) -> Result<(), Ended> {
-        let mut outcomes = vec![first];
-        while outcomes.len() < MAX_OFFER
-            && matches!(outcomes.last(), Some((_, Outcome::Done)))
-            && let Some(Some(next)) = self.jobs.next().now_or_never()
-        {
-            outcomes.push(next);
-        }
-        self.requests.send(FromWorker::Outcomes(outcomes)).await.map_err(|_| Ended)
-    }
-}
-
-async fn wait_for_room(worker: &Worker, offer: Offer) -> Room {
-    let acquire =
-        async |count: usize| worker.room.clone().acquire_many_owned(count as u32).await.expect("it is never closed");
-    match offer {
-        Offer::Alone => {
-            let alone = worker.alone.clone().lock_owned().await;
-            Room { permits: acquire(worker.settings.concurrency).await, alone: Some(alone) }
-        }
-        Offer::UpTo(offered) => {
-            let mut permits = acquire(1).await;
-            let further = offered.saturating_sub(1).min(worker.room.available_permits() as u32);
-            if let Ok(further) = worker.room.clone().try_acquire_many_owned(further) {
-                permits.merge(further);
+        let mut request = Vec::new();
+        let mut outcomes = outcomes.into_iter().peekable();
+        while let Some((position, outcome)) = outcomes.next() {
+            let has_error = outcome.error().is_some();
+            request.push((position, outcome));
+            if has_error || request.len() == MAX_OFFER || outcomes.peek().is_none() {
+                self.outcomes_since_heartbeat += request.len();
+                self.send(FromWorker::Outcomes(std::mem::take(&mut request))).await?;
             }
-            Room { permits, alone: None }
         }
+        if self.outcomes_since_heartbeat >= HEARTBEAT_OUTCOMES && !self.streams.is_old {
+            self.send_heartbeat().await?;
+        }
+        Ok(())
+    }
+
+    async fn send_heartbeat(&mut self) -> Result<(), Ended> {
+        self.next_heartbeat = Instant::now() + HEARTBEAT_INTERVAL;
+        self.outcomes_since_heartbeat = 0;
+        self.awaits_saved = true;
+        let number = self.jobs.next_heartbeat();
+        self.send(FromWorker::Heartbeat(number)).await
+    }
+
+    async fn send(&mut self, request: FromWorker) -> Result<(), Ended> {
+        let now = Instant::now();
+        self.unacknowledged.get_or_insert((now, now)).1 = now;
+        self.streams.requests.send(request).await.map_err(|_| Ended)
     }
 }

@@ -13,9 +13,11 @@ use tracing::Instrument;
 use super::{Handler, Worker};
 use crate::context::IN_JOB;
 use crate::error::explain;
+use crate::queue::cause::{self, PERMANENT, TIMEOUT, UNDECODABLE};
 use crate::queue::item::Item;
-use crate::queue::protocol::{Outcome, Run};
-use crate::queue::stored::Position;
+use crate::queue::job::Decision;
+use crate::queue::protocol::work::{Outcome, Run};
+use crate::queue::stored::{Position, delay_millis};
 use crate::queue::untyped::Untyped;
 use crate::queue::{Job, TARGET};
 
@@ -25,7 +27,7 @@ pub(super) async fn supervise(
     Run { position, attempt }: Run,
     item: Item,
     header: Result<Envelope, CodecError>,
-    room: Option<OwnedSemaphorePermit>,
+    room: OwnedSemaphorePermit,
 ) -> (Position, Outcome) {
     let trace = item.trace();
     let Item { id, key, body, .. } = item;
@@ -42,12 +44,12 @@ pub(super) async fn supervise(
     let limit = worker.settings.timeout;
     let outcome = match timeout(limit, task.join_next()).await.map(|joined| joined.expect("it has one task")) {
         Ok(Ok(Ok(outcome))) => outcome,
-        Ok(Ok(Err(error))) => Outcome::Undecodable(format!("cannot decode the message: {}", explain(&error))),
+        Ok(Ok(Err(error))) => Outcome::Undecodable(format!("{UNDECODABLE}: {}", explain(&error))),
         Ok(Err(panic)) => Outcome::Failed(panic.to_string()),
-        Err(_) => Outcome::Failed(format!("the handler has not ended within {limit:?}")),
+        Err(_) => Outcome::Failed(format!("{TIMEOUT} {limit:?}")),
     };
     let outcome = outcome.shortened();
-    if let Outcome::Failed(error) | Outcome::Undecodable(error) = &outcome
+    if let Some(error) = outcome.error()
         && worker.may_warn()
     {
         let Untyped { queue, name, .. } = &*worker.consumer;
@@ -71,8 +73,10 @@ async fn handle(
         trace_id = TraceId::current().map(tracing::field::display),
     );
     let work = span.in_scope(|| handler(job, consumer.requests.node().upgrade().as_ref()))?;
-    Ok(match work.instrument(span).await {
-        Ok(()) => Outcome::Done,
-        Err(error) => Outcome::Failed(explain(&*error)),
+    let Err(error) = work.instrument(span).await else { return Ok(Outcome::Done) };
+    Ok(match error.downcast_ref() {
+        Some(Decision::Permanent(error)) => Outcome::FailedForGood(format!("{PERMANENT}: {error}")),
+        Some(Decision::RetryAfter(delay)) => Outcome::Postponed(delay_millis(*delay)),
+        Some(Decision::Retry(_)) | None => Outcome::Failed(cause::of_handler(explain(&*error))),
     })
 }

@@ -29,7 +29,7 @@ fn removal(Record { shard, name, .. }: Record, epoch: u64) -> RecordRemoval {
 }
 
 fn without_state(record: Record, epoch: u64) -> RecordWrite {
-    RecordWrite { shard: record.shard, epoch, state: None, records: vec![record] }
+    RecordWrite::without_state(record.shard, epoch, vec![record])
 }
 
 async fn names(store: &impl Store, kind: &str) -> Vec<String> {

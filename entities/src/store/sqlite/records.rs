@@ -24,7 +24,7 @@ impl SqliteStore {
         let kind = kind.to_owned();
         let writes = writes.to_vec();
         // A section of a queue acknowledges with a state alone.
-        let purpose = Purpose::of(writes.iter().any(|write| !write.records.is_empty()));
+        let purpose = Purpose::of(writes.iter().any(|write| !write.records.is_empty() && !write.is_replacement));
         self.write(purpose, move |connection| save(connection, &kind, &writes)).await
     }
 

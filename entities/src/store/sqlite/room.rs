@@ -30,7 +30,7 @@ const MAX_SURPLUS_SIZE: u64 = 16 << 20;
 pub(super) enum Purpose {
     /// States of entities, and records.
     Addition,
-    /// Leases, acknowledgements and deletions.
+    /// Leases, acknowledgements, deletions, and records that replace others.
     Upkeep,
 }
 

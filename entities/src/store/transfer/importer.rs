@@ -158,7 +158,7 @@ impl<'a> Importer<'a> {
     pub(super) fn add_record(&mut self, record: Record) -> bool {
         let shard = record.shard;
         self.batch_size += record.encoded_size();
-        self.records.push(RecordWrite { shard, epoch: self.epoch(shard), state: None, records: vec![record] });
+        self.records.push(RecordWrite::without_state(shard, self.epoch(shard), vec![record]));
         self.records.len() >= PAGE_LEN.into() || self.batch_size >= FULL_BATCH_SIZE
     }
 
