@@ -1,20 +1,18 @@
 //! Listing, retrying and deleting of dead letters.
 
 use distribute::NodeName;
-use distribute::error::CallError;
-use distribute_entities::__private::{DEAD_LETTERS, LetterAction, LetterInfo, LetterPage, LetterRequest};
+use distribute_entities::__private::{DEAD_LETTERS, LetterAction, LetterInfo, LetterRequest};
+use distribute_entities::queue::Cause;
 use serde_json::json;
 
 use crate::cluster::Cluster;
-use crate::output::{FAILED, Failure, Output, duration, explain, warn};
-use crate::queues::shares;
+use crate::output::{FAILED, Failure, Output, duration, warn};
+use crate::queues::{ConsumerName, manage, sections};
 
 #[derive(clap::Args)]
 pub(crate) struct Options {
-    /// The queue.
-    queue: String,
-    /// The consumer.
-    consumer: String,
+    #[command(flatten)]
+    name: ConsumerName,
     /// Returns the dead letter with this id to the backlog. `all` selects all.
     #[arg(long, value_name = "ID", conflicts_with = "delete")]
     retry: Option<String>,
@@ -24,37 +22,21 @@ pub(crate) struct Options {
 }
 
 pub(crate) async fn run(cluster: &Cluster, options: &Options, output: &Output) -> Result<(), Failure> {
-    let Options { queue, consumer, retry, delete } = options;
+    let Options { name, retry, delete } = options;
     let (action, id, verb) = match (retry, delete) {
         (Some(id), _) => (LetterAction::Retry, id.as_str(), "retried"),
         (_, Some(id)) => (LetterAction::Delete, id.as_str(), "deleted"),
         _ => (LetterAction::List, "all", "listed"),
     };
     let id = (id != "all").then_some(id);
-    let (shares, done) = shares(cluster).await?;
-    let mut is_known = false;
+    let (sections, done) = sections(cluster, name).await?;
+    let consumer = &name.consumer;
     let mut count = 0;
-    for (host, share) in &shares {
-        for section in
-            share.sections.iter().filter(|it| it.stats.name == *queue && it.stats.consumers.contains_key(consumer))
-        {
-            is_known = true;
-            let request = LetterRequest {
-                section: section.section.clone(),
-                consumer: consumer.clone(),
-                positions: 0..u64::MAX,
-                action,
-            };
-            count += apply(cluster, host, request, id, output).await?;
-        }
+    for (host, section) in sections {
+        let request = LetterRequest { section, consumer: consumer.clone(), positions: 0..u64::MAX, action };
+        count += apply(cluster, &host, request, id, output).await?;
     }
     done?;
-    if !is_known {
-        return Err(Failure::Failed(
-            FAILED,
-            format!("no queue {queue:?} has a consumer {consumer:?}; see `distribute queues`"),
-        ));
-    }
     if let (Some(id), 0) = (id, count) {
         return Err(Failure::Failed(FAILED, format!("consumer {consumer:?} has no dead letter {id}")));
     }
@@ -74,12 +56,12 @@ async fn apply(
         LetterRequest { action: if id.is_some() { LetterAction::List } else { request.action }, ..request.clone() };
     let mut count = 0;
     while !scan.positions.is_empty() {
-        let page = ask(cluster, host, scan.clone()).await?;
+        let page = manage(cluster, host, DEAD_LETTERS, scan.clone()).await?;
         scan.positions = page.rest;
         for letter in page.letters.iter().filter(|letter| id.is_none_or(|id| letter.id.to_string() == id)) {
             if id.is_some() {
                 let positions = letter.position..letter.position.saturating_add(1);
-                ask(cluster, host, LetterRequest { positions, ..request.clone() }).await?;
+                manage(cluster, host, DEAD_LETTERS, LetterRequest { positions, ..request.clone() }).await?;
             }
             print(letter, output)?;
             count += 1;
@@ -88,17 +70,10 @@ async fn apply(
     Ok(count)
 }
 
-async fn ask(cluster: &Cluster, host: &NodeName, request: LetterRequest) -> Result<LetterPage, Failure> {
-    let reason = match cluster.node.call(host, DEAD_LETTERS, request).timeout(cluster.timeout).await {
-        Ok(Ok(page)) => return Ok(page),
-        Ok(Err(reason)) => reason,
-        Err(CallError::NoSuchMethod(_)) => "it hosts queues without `manage_dead_letters`".to_owned(),
-        Err(error) => explain(&error),
-    };
-    Err(Failure::Failed(FAILED, format!("{host}: {reason}")))
-}
-
 fn print(LetterInfo { id, key, position, age, attempts, error }: &LetterInfo, output: &Output) -> Result<(), Failure> {
-    let item = json!({ "id": id.to_string(), "key": key, "position": position, "age": age, "attempts": attempts, "error": error });
+    let item = json!({
+        "id": id.to_string(), "key": key, "position": position, "age": age, "attempts": attempts, "error": error,
+        "cause": Cause::of(error),
+    });
     output.line(&item, |_| format!("{id}  key {key:?}, age {}, attempts {attempts}: {error}", duration(*age)))
 }

@@ -10,6 +10,7 @@ mod contact;
 mod credentials;
 mod dead_letters;
 mod describe;
+mod discard;
 mod doctor;
 mod entities;
 mod feeds;
@@ -135,6 +136,16 @@ enum Command {
     },
     /// Lists the dead letters of a consumer with their errors, or retries or deletes them. Needs `manage_dead_letters` on the hosts.
     DeadLetters(dead_letters::Options),
+    /// Discards the waiting, delayed and running messages of one key for a consumer. Needs `manage_dead_letters` on the hosts.
+    Cancel {
+        #[command(flatten)]
+        consumer: queues::ConsumerName,
+        /// The key.
+        #[arg(value_name = "KEY")]
+        message_key: String,
+    },
+    /// Like `cancel`, for all keys.
+    Purge(queues::ConsumerName),
     /// Lists the publishers of feeds, with their subscribers and the lag of each.
     Feeds {
         /// Lists only the feeds that begin with this text.
@@ -232,6 +243,8 @@ impl Command {
                 | Self::Keys { .. }
                 | Self::Entity { .. }
                 | Self::DeadLetters(_)
+                | Self::Cancel { .. }
+                | Self::Purge(_)
                 | Self::Subscribe(_)
                 | Self::Trust { .. }
                 | Self::Drain { .. }
@@ -291,6 +304,10 @@ async fn run(access: Access, command: Command, output: &Output) -> Result<(), Fa
             Command::Entity { kind, entity } => keys::show(&cluster, &kind, &entity, output).await,
             Command::Queues { prefix } => queues::run(&cluster, &prefix, output).await,
             Command::DeadLetters(options) => dead_letters::run(&cluster, &options, output).await,
+            Command::Cancel { consumer, message_key } => {
+                discard::run(&cluster, &consumer, Some(message_key.into()), output).await
+            }
+            Command::Purge(consumer) => discard::run(&cluster, &consumer, None, output).await,
             Command::Feeds { prefix } => feeds::run(&access, &cluster, &mut joined, &prefix, output).await,
             Command::Subscribe(options) => subscribe::run(&access, &cluster, &mut joined, &options, output).await,
             Command::Guests { prefix } => guests::run(&cluster, &prefix, output).await,

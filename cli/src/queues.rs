@@ -2,18 +2,20 @@
 
 use std::collections::BTreeMap;
 
-use distribute::NodeName;
+use distribute::error::CallError;
+use distribute::{Message, Method, NodeName};
 use distribute_entities::__private::{QUEUE_STATS, SectionStats};
+use distribute_entities::Key;
 use distribute_entities::queue::{ConsumerStats, KIND, QueueStats};
 use distribute_entities::stats::{GROUP_PREFIX, HostStats};
 
 use crate::cluster::{Cluster, Unanswered, each};
-use crate::output::{FAILED, Failure, Output, duration, warn};
+use crate::output::{FAILED, Failure, Output, duration, explain, warn};
 use crate::show::answers;
 
 /// The sections that one host has, and the number of its shards.
 pub(crate) struct Share {
-    pub(crate) sections: Vec<SectionStats>,
+    sections: Vec<SectionStats>,
     shards: u64,
 }
 
@@ -27,7 +29,7 @@ pub(crate) async fn ask_hosts(cluster: &Cluster) -> Result<Vec<(NodeName, Result
 }
 
 /// Returns the shares of the hosts that answer. The result is an error unless they are complete.
-pub(crate) async fn shares(cluster: &Cluster) -> Result<(Vec<(NodeName, Share)>, Result<(), Failure>), Failure> {
+async fn shares(cluster: &Cluster) -> Result<(Vec<(NodeName, Share)>, Result<(), Failure>), Failure> {
     cluster.members().await?;
     let (shares, done) = answers(ask_hosts(cluster).await?, false);
     let shards = shares.iter().fold(0, |sum: u64, (_, share)| sum.saturating_add(share.shards));
@@ -36,6 +38,59 @@ pub(crate) async fn shares(cluster: &Cluster) -> Result<(Vec<(NodeName, Share)>,
         return Ok((shares, Err(Failure::Failed(FAILED, reason.to_owned()))));
     }
     Ok((shares, done))
+}
+
+#[derive(clap::Args)]
+pub(crate) struct ConsumerName {
+    /// The queue.
+    pub(crate) queue: String,
+    /// The consumer.
+    pub(crate) consumer: String,
+}
+
+/// Returns the sections that have a consumer, with their hosts. The result is an error unless they are complete.
+pub(crate) async fn sections(
+    cluster: &Cluster,
+    name: &ConsumerName,
+) -> Result<(Vec<(NodeName, Key)>, Result<(), Failure>), Failure> {
+    let ConsumerName { queue, consumer } = name;
+    let (shares, done) = shares(cluster).await?;
+    let mut sections = Vec::new();
+    for (host, share) in shares {
+        let found = share
+            .sections
+            .into_iter()
+            .filter(|it| it.stats.name == *queue && it.stats.consumers.contains_key(consumer));
+        sections.extend(found.map(|it| (host.clone(), it.section)));
+    }
+    if sections.is_empty() && done.is_ok() {
+        return Err(Failure::Failed(
+            FAILED,
+            format!("no queue {queue:?} has a consumer {consumer:?}; see `distribute queues`"),
+        ));
+    }
+    Ok((sections, done))
+}
+
+/// Calls a method that hosts serve only if they allow changes.
+pub(crate) async fn manage<Q: Message, R>(
+    cluster: &Cluster,
+    host: &NodeName,
+    method: Method<Q, Result<R, String>>,
+    request: Q,
+) -> Result<R, Failure>
+where
+    Result<R, String>: Message,
+{
+    let reason = match cluster.node.call(host, method, request).timeout(cluster.timeout).await {
+        Ok(Ok(response)) => return Ok(response),
+        Ok(Err(reason)) => reason,
+        Err(CallError::NoSuchMethod(_)) => {
+            "it hosts queues without `manage_dead_letters`, or is too old for this command".to_owned()
+        }
+        Err(error) => explain(&error),
+    };
+    Err(Failure::Failed(FAILED, format!("{host}: {reason}")))
 }
 
 pub(crate) fn merge(shares: impl IntoIterator<Item = Share>) -> Vec<QueueStats> {
@@ -47,7 +102,8 @@ pub(crate) fn merge(shares: impl IntoIterator<Item = Share>) -> Vec<QueueStats> 
 }
 
 pub(crate) async fn run(cluster: &Cluster, prefix: &str, output: &Output) -> Result<(), Failure> {
-    const HEADINGS: [&str; 8] = ["QUEUE", "USED", "CONSUMER", "BACKLOG", "OLDEST", "WORKERS", "RUNNING", "DEAD"];
+    const HEADINGS: [&str; 9] =
+        ["QUEUE", "USED", "CONSUMER", "BACKLOG", "OLDEST", "WORKERS", "RUNNING", "DEAD", "DELAYED"];
     let (shares, done) = shares(cluster).await?;
     if shares.is_empty() && done.is_ok() {
         warn("warning: no member hosts queues");
@@ -74,7 +130,7 @@ pub(crate) async fn run(cluster: &Cluster, prefix: &str, output: &Output) -> Res
     done
 }
 
-fn row(queue: &QueueStats, name: &str, consumer: &ConsumerStats) -> [String; 8] {
+fn row(queue: &QueueStats, name: &str, consumer: &ConsumerStats) -> [String; 9] {
     let percent = queue.size.saturating_mul(100) / queue.max_size.max(1);
     [
         queue.name.clone(),
@@ -85,5 +141,6 @@ fn row(queue: &QueueStats, name: &str, consumer: &ConsumerStats) -> [String; 8] 
         consumer.workers.to_string(),
         consumer.running.to_string(),
         consumer.dead_letters.to_string(),
+        queue.delayed.to_string(),
     ]
 }

@@ -36,8 +36,16 @@ fn of_queue(queue: &QueueStats) -> Vec<Finding> {
         if consumer.backlog > 0 && consumer.workers == 0 {
             let age = duration(consumer.oldest_age.unwrap_or_default());
             let text = format!("it has no worker for its backlog of {}, whose age is {age}", consumer.backlog);
-            let advice = "Start a worker, or call `Consumer::remove`. Otherwise the queue fills up.";
+            let advice =
+                "Start a worker, or call `Consumer::remove` if it is no longer needed. Otherwise the queue fills up.";
             findings.push(Finding::new(Problem, "queue-no-workers", &subject, text, advice));
+        }
+        if consumer.workers > 0 && consumer.sections_without_workers > 0 {
+            let text = format!("no worker reaches {} of its 16 sections", consumer.sections_without_workers);
+            let advice =
+                "Their messages wait. Unless sections are moving, check the paths from the workers to each host.";
+            let severity = if consumer.backlog > consumer.running { Problem } else { Warning };
+            findings.push(Finding::new(severity, "queue-section-unreached", &subject, text, advice));
         }
         if let Some(error) = &consumer.error {
             let advice = "Later messages of their keys wait. Look for `job failed` in the logs of the workers.";
@@ -55,4 +63,23 @@ fn of_queue(queue: &QueueStats) -> Vec<Finding> {
         }
     }
     findings
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn section_without_a_worker_is_reported_only_beside_one_with_a_worker() {
+        for (workers, expected) in [([1, 0], 1), ([1, 1], 0), ([0, 0], 0)] {
+            let mut queue = QueueStats::default();
+            for count in workers {
+                let mut section = QueueStats::default();
+                section.consumers.entry("billing".to_owned()).or_default().workers = count;
+                queue.merge(section);
+            }
+            let findings = serde_json::to_string(&of_queue(&queue)).unwrap();
+            assert_eq!(findings.matches("no worker reaches 1 of").count(), expected);
+        }
+    }
 }

@@ -1,4 +1,4 @@
-//! `distribute queues` and `distribute dead-letters`.
+//! `distribute queues`, `dead-letters`, `cancel` and `purge`.
 
 use distribute::Node;
 use distribute_entities::{MemoryStore, Queue, Queues};
@@ -31,8 +31,10 @@ async fn backlog_without_workers_is_listed_and_is_a_problem() {
     let (status, out, _) = cluster.run("doctor");
     assert!(status == 1 && out.contains("problem: queue-no-workers\n  billing of shop.orders"), "{out}");
     assert!(out.contains("the slowest consumer is billing"), "{out}");
-    let (status, _, error) = cluster.run("dead-letters shop.orders billing");
-    assert!(status == 1 && error.contains("manage_dead_letters"), "{error}");
+    for command in ["dead-letters shop.orders billing", "purge shop.orders billing"] {
+        let (status, _, error) = cluster.run(command);
+        assert!(status == 1 && error.contains("manage_dead_letters"), "{error}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -55,6 +57,7 @@ async fn dead_letters_are_listed_retried_and_deleted() {
     let run = |options: &str| cluster.run(format!("dead-letters shop.orders billing {options}").trim());
     let (status, out, _) = run("");
     assert!(status == 0 && out.matches("attempts 1: card\u{fffd}[2J declined\n").count() == 4, "{out}");
+    assert_eq!(run("--json").1.matches(r#""cause":"error""#).count(), 4);
     let ids: Vec<_> = out.lines().map(|line| &line[..32]).collect();
     let steps = [
         ("delete", ids[0], 0, 0, 3),
@@ -68,4 +71,24 @@ async fn dead_letters_are_listed_retried_and_deleted() {
         assert_eq!((stats.backlog, stats.dead_letters), (backlog, dead_letters));
     }
     assert_eq!(cluster.run("dead-letters shop.orders unknown").0, 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn messages_are_cancelled_and_purged() {
+    let mut cluster = Cluster::new();
+    cluster.add("a@127.0.0.1:0", "");
+    let node = cluster.join(Node::builder("b@127.0.0.1:0")).await;
+    let queues = Queues::new(&node);
+    queues.host(MemoryStore::new()).manage_dead_letters().await.unwrap();
+    queues.consumer(ORDERS, "billing").create().await.unwrap();
+    for number in 0..6 {
+        let delay = std::time::Duration::from_secs(u64::from(number % 2) * 3600);
+        queues.send(ORDERS, number / 2, &number).delay(delay).await.unwrap();
+    }
+    cluster.until("queues", |rows| rows.len() == 1 && rows[0]["delayed"] == 3);
+    assert_eq!(cluster.run("purge shop.orders unknown").0, 1);
+    assert_eq!(cluster.run("cancel shop.orders billing 1").1, "messages discarded: 2\n");
+    assert_eq!(cluster.run("--json purge shop.orders billing").1.trim(), r#"{"discarded":4}"#);
+    let stats = queues.stats(ORDERS).await.unwrap();
+    assert_eq!((stats.delayed, stats.consumers["billing"].backlog), (0, 0));
 }
