@@ -9,7 +9,7 @@ fn without(statement: &'static str, check: &str, condition: &str) -> &'static st
     if lacks(check) { statement.replace(condition, "true").leak() } else { statement }
 }
 RUST
-replace host.rs 'now.as_nanos() < ' 'crate::lacks("lease") || now.as_nanos() < '
+replace shards.rs 'now.as_nanos() < ' 'crate::lacks("lease") || now.as_nanos() < '
 replace store/memory.rs 'let is_owner = self.version(&write' 'let is_owner = crate::lacks("epoch") || self.version(&write'
 replace store/memory.rs 'if !is_owner' 'if !crate::lacks("epoch") && !is_owner'
 replace store/memory.rs '|stored: &Write| ' '|stored: &Write| !crate::lacks("sequence") && '

@@ -6,19 +6,32 @@ seeds=20
 
 filters=queues::random::
 disable "a repeated id is ignored" queue/section.rs '!self.ids.contains(item.id)' true
-disable "a key has one running message" queue/section/window.rs 'self.last_of_key.insert(item.key.clone(), position)' None
-disable "a confirmation follows its save" queue/server/commands.rs 'Applied::AfterSave(Reply::Done)' 'Applied::Now(Reply::Done)'
-disable "the next host resumes unfinished messages" queue/section/window.rs 'progress.unfinished.clone()' 'Vec::new()'
+disable "a key has one running message" queue/section/window/loading.rs 'self.entry(last).next = Some(position)' \
+    'self.entry(last).next = Some(position); self.place(position, now)'
+disable "a confirmation follows its save" queue/server/commands.rs appended.needs_save false
+disable "the next host resumes unfinished messages" queue/section/window.rs 'unread.insert(range.clone())' '()'
 disable "an unfinished message keeps its chunk" queue/section/space.rs 'self.pin_or_discard(Pinned { positions: chunk.positions(), size: chunk.items.size() as u64 })' \
     'self.state.obsolete.push(Series::Chunks.name(&self.key, chunk.positions().end - 1));
      self.pin_or_discard(Pinned { positions: chunk.positions(), size: chunk.items.size() as u64 })'
-disable "a move waits for running jobs" queue/server/task.rs 'window.running() == 0' true
+disable "a worker keeps its jobs between calls" queue/worker/call.rs self.streams.is_old true
+disable "a job needs room" queue/worker/jobs.rs 'room.permits.split(permits)' 'room.permits.split(0)'
 disable "a message forces a save" host/runner/saving.rs '!changes_timers && outgoing.is_empty()' '!changes_timers'
 disable "a message ends a deferral" host/runner.rs 'unsaved.outgoing.is_empty()' true
 disable "an invalid message discards the change" queue/outbox/outgoing.rs 'Some(Box::new(error))' None
-disable "an outbox keeps the order of its writes" queue/outbox/outgoing.rs 'format!("{PREFIX}{section} {epoch:016x} {sequence:016x} {index:08x} {shard:03x}")' \
-    'format!("{PREFIX}{section} {index:08x} {epoch:016x} {sequence:016x} {shard:03x}")'
+disable "an outbox keeps the order of its writes" queue/outbox/outgoing.rs 'format!("{prefix}{section} {epoch:016x} {sequence:016x} {index:08x} {shard:03x}")' \
+    'format!("{prefix}{section} {index:08x} {epoch:016x} {sequence:016x} {shard:03x}")'
 
 # Few seeds have this sequence of faults.
 filters=refusal_after_an_unknown_effect
 disable "a refusal after an unknown effect is unknown" queue/requests.rs 'error.effect() != Effect::NotDone' false
+
+filters=restarts_and_crashes_of_hosts
+disable "the next host waits for the workers" queue/section/window/places.rs '!self.inherited.awaited.is_empty()' false
+filters=next_host_waits_for_the_grace
+disable "a long run has a stored mark" queue/section/window/holders.rs job.has_mark false
+filters=pause_of_the_store_repeats
+disable "the grace does not run without a lease" queue/worker/section.rs 'self.jobs.vacant_at.max(Some(sent_at))' None
+filters=host_that_is_cut_off_with_the_worker
+disable "a host that is cut off extends no grace" queue/server/absence.rs 'self.is_cut_off.load(Ordering::Relaxed)' false
+filters=job_from_before_a_restore
+disable "a claim names the id of its message" queue/section/window/holders.rs 'entry.item.id == id' true

@@ -136,6 +136,22 @@ async fn queue_refuses_senders_until_its_workers_have_made_room() {
     node.shutdown().await;
 }
 
+#[tokio::test]
+#[ignore = "needs a file system of 16 MiB in SMALL_DISK, which .ci/entities mounts"]
+async fn delayed_messages_that_have_filled_the_disk_arrive() {
+    let disk = Disk::new();
+    disk.fill();
+    disk.free(4 << 20);
+    let node = start().await;
+    let queues = Queues::new(&node);
+    queues.host(disk.open().await).await.unwrap();
+    let sent = send_until_full(async |key, value| queues.send(FILES, key, value).delay(secs(5)).await).await;
+    assert!(sent > 100, "{sent}");
+    disk.fill();
+    all_arrive(&queues, sent).await;
+    node.shutdown().await;
+}
+
 #[derive(Default, Serialize, Deserialize, Message)]
 #[message(tag = "test.text")]
 struct Text(String);

@@ -21,18 +21,6 @@ use self::site::{Layout, Site};
 
 /// The cells that still fail. A test also fails if one of its listed cells passes.
 const FAILING: &[(&str, &[Row])] = &[
-    // A job starts again when its section moves, or when its host loses the lease.
-    ("deployment_of_one_server_after_the_other", &[LongJobs]),
-    ("deployment_of_all_nodes_together", &[LongJobs]),
-    ("deployment_of_one_more_server", &[LongJobs]),
-    ("power_cut_then_store_seed_others", &[LongJobs]),
-    ("power_cut_then_seed_store_others", &[LongJobs]),
-    ("store_pauses_for_more_than_a_lease", &[LongJobs]),
-    ("address_changes_between_two_runs", &[LongJobs]),
-    ("operator_removes_a_server", &[LongJobs]),
-    ("operator_restores_a_backup", &[LongJobs]),
-    // Retries run before newer messages.
-    ("neighbour_jobs_fail", &[ShortJobs]),
     // Members use no relay for a failed path, and a node insists on the address in its name.
     ("pair_is_cut_both_ways", &[ShortJobs, LongJobs, Outboxes]),
     ("pair_is_cut_one_way", &[ShortJobs, LongJobs, Outboxes]),

@@ -1,13 +1,20 @@
 //! Queues and outboxes.
 
+mod delays;
 mod delivery;
+mod discards;
+mod fairness;
+#[cfg(unix)]
+pub(crate) mod farm;
 mod guests;
 mod limits;
+mod long_jobs;
 #[cfg(unix)]
 pub(crate) mod money;
 mod oracle;
 mod outboxes;
 mod random;
+mod runs;
 mod space;
 pub(crate) mod stored;
 mod workers;
@@ -17,7 +24,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use distribute::{Bytes, Config, Message, Node};
-use distribute_entities::queue::{Consumer, DeadLetter, KIND};
+use distribute_entities::queue::{Consumer, DeadLetter, KIND, Sending};
 use distribute_entities::store::{Fault, Record, RecordScan, Store, StoreOperation};
 use distribute_entities::{Job, Key, MemoryStore, Queue, Queues};
 use futures_util::TryStreamExt;
@@ -63,6 +70,16 @@ async fn start() -> (Cluster, Member, Queues) {
     let host = Member::host(&cluster, 1).await;
     let queues = Queues::new(&cluster.seed);
     (cluster, host, queues)
+}
+
+/// Sends each number under its own key.
+async fn send_numbers(queues: &Queues, count: u64) {
+    send_all((0..count).map(|number| queues.send(NUMBERS, number, &number))).await;
+}
+
+async fn send_all(sends: impl Iterator<Item = Sending>) {
+    let sends = futures_util::stream::iter(sends.map(Ok));
+    sends.try_for_each_concurrent(1000, Sending::into_future).await.unwrap();
 }
 
 async fn node_with_limit(cluster: &Cluster, number: u8, max_message_size: usize) -> Node {

@@ -97,3 +97,10 @@ async fn each_transfer_through_a_queue_takes_effect_once() {
     bank.check().await;
     control("add-standby").await;
 }
+
+#[cfg(unix)]
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[ignore = "needs PostgreSQL, which .ci/entities starts"]
+async fn jobs_start_once_through_two_rolling_restarts() {
+    crate::queues::farm::jobs_start_once_through_two_rolling_restarts(&database("farm").await.1).await;
+}

@@ -4,21 +4,16 @@ use std::future::pending;
 
 use distribute::Message;
 use distribute::trace::TraceId;
+use distribute_entities::queue::Cause;
 use distribute_entities::store::{Fault, StoreOperation};
-use distribute_entities::{Job, Queue, Queues};
-use futures_util::future::try_join_all;
+use distribute_entities::{Job, JobError, Queue, Queues};
 use kit::{ip, millis, secs, until, within};
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
-use super::{DONE, Events, Inbox, Member, NUMBERS, dead_letters, drained, fail_saves, start};
+use super::{DONE, Events, Inbox, Member, NUMBERS, dead_letters, drained, fail_saves, send_numbers, start};
 use crate::cluster::{Cluster, RECOVERY};
-
-/// Sends each number under its own key.
-async fn send_numbers(queues: &Queues, count: u64) {
-    try_join_all((0..count).map(|number| queues.send(NUMBERS, number, &number).into_future())).await.unwrap();
-}
 
 #[tokio::test(start_paused = true)]
 async fn idle_queue_does_not_poll_and_delivers_after_one_save() {
@@ -90,6 +85,7 @@ async fn failing_message_blocks_only_its_key_and_becomes_a_dead_letter() {
     dead.sort_by_key(|letter| letter.value.clone().unwrap());
     assert_eq!((dead.len(), dead[0].attempts, &dead[0].error), (3, 3, &"€".repeat(341)));
     assert!(dead[1].error.contains("planned") && dead[2].error.contains("within 2s"), "{dead:?}");
+    assert_eq!(Vec::from_iter(dead.iter().map(|letter| letter.cause)), [Cause::Error, Cause::Panic, Cause::Timeout]);
 
     worker.abort();
     let mut inbox = Inbox::of(&consumer);
@@ -131,6 +127,7 @@ async fn crash_until_drained(cluster: &Cluster, is_host: bool) -> u8 {
             () = drained(&consumer) => {
                 let dead = dead_letters(&consumer).await;
                 assert!(dead.len() == 1 && dead[0].value == Ok(0) && dead[0].error.contains("lost"), "{dead:?}");
+                assert_eq!(dead[0].cause, Cause::Crash);
                 return crashes;
             }
         }
@@ -176,7 +173,7 @@ async fn deployments_are_no_attempts() {
         assert_eq!(within(secs(1), starts.recv()).await, Some(1));
         host.node.shutdown().await;
         host = Member::host(&cluster, 20 + round).await;
-        assert_eq!(within(secs(2), starts.recv()).await, Some(1));
+        assert!(timeout(secs(2), starts.recv()).await.is_err());
         member.node.shutdown().await;
         assert_eq!(within(secs(1), drained).await.unwrap(), Ok(()));
     }
@@ -284,4 +281,51 @@ async fn metrics_show_the_backlog_until_the_host_stops() {
     }
     host.node.shutdown().await;
     until("the gauges are reset", || names.map(value) == [0.0; 5]).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn handler_fails_for_good_or_asks_for_a_later_run() {
+    let (_cluster, _host, queues) = start().await;
+    for number in 0..4 {
+        queues.send(NUMBERS, "k", &number).await.unwrap();
+    }
+    let consumer = queues.consumer(NUMBERS, "a").attempts(2);
+    let runs = Events::new();
+    let observed = runs.clone();
+    let started = Instant::now();
+    tokio::spawn(consumer.run(async move |job| {
+        observed.add((job.value, job.attempt, started.elapsed().as_secs()));
+        match job.value {
+            0 => Err(JobError::permanent("no such file")),
+            1 if started.elapsed() < secs(90) => Err(JobError::retry_after(secs(30))),
+            2 => Err(JobError::new("the handler has not ended within another program")),
+            _ => Ok(()),
+        }
+    }));
+    drained(&consumer).await;
+    assert_eq!(
+        runs.all(),
+        [(0, 1, 0), (1, 1, 0), (1, 1, 30), (1, 1, 60), (1, 1, 90), (2, 1, 90), (2, 2, 91), (3, 1, 91)]
+    );
+    let dead = dead_letters(&consumer).await;
+    assert_eq!(
+        Vec::from_iter(dead.iter().map(|it| (it.cause, it.attempts))),
+        [(Cause::Permanent, 1), (Cause::Error, 2)]
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_one_sender_of_an_id_is_new_even_if_its_request_is_repeated() {
+    let (cluster, host, queues) = start().await;
+    let send = || queues.send(NUMBERS, "k", &1).id("order 7").if_new();
+    fail_saves(&host.store, [Some(Fault::DelayResponse(secs(60)))]);
+    let crash = async {
+        sleep(secs(1)).await;
+        host.crash(&cluster);
+        Member::host(&cluster, 2).await
+    };
+    let (first, concurrent, _host) = tokio::join!(send(), send(), crash);
+    assert_ne!(first.unwrap(), concurrent.unwrap());
+    assert_eq!(send().await, Ok(false));
+    assert_eq!(Inbox::of(&queues.consumer(NUMBERS, "a")).rest().await, [1]);
 }

@@ -143,3 +143,46 @@ async fn largest_message_passes_and_further_bytes_are_refused() {
     sleep(secs(90)).await;
     assert_eq!(send(&guest, 1).await, Ok(()));
 }
+
+#[tokio::test(start_paused = true)]
+async fn refused_message_blocks_only_its_key_until_it_is_deleted() {
+    let (site, mut jobs) = site(1, 1).await;
+    let guest = till(&site, "a@shop").await;
+    let outbox = LocalOutbox::open(&guest, MemoryStore::new()).await.unwrap();
+    outbox.send(Queue::new("sales"), "a/0", &"text".to_owned()).await.unwrap();
+    outbox.send(SALES, "foreign", &0).await.unwrap();
+    outbox.send(Queue::new("payroll"), "a/1", &0u32).await.unwrap();
+    for number in 0..300 {
+        outbox.send(SALES, format!("a/{}", number % 100), &number).await.unwrap();
+    }
+    for _ in 0..297 {
+        assert_ne!(within(secs(5), jobs.recv()).await.unwrap().0, "a/0");
+    }
+    let mut refused = outbox.refused();
+    refused.sort_by_key(|message| message.key.clone());
+    assert_eq!(Vec::from_iter(refused.iter().filter_map(|it| it.key.as_deref())), ["a/0", "a/1", "foreign"]);
+    for (message, cause) in refused.iter().zip(["cannot decode", "does not list", "is outside"]) {
+        assert_refused(Err(message.error.clone()), cause);
+        outbox.delete_refused(message).await.unwrap();
+        outbox.delete_refused(message).await.unwrap();
+    }
+    within(secs(1), outbox.flush()).await.unwrap();
+    for number in [0, 100, 200] {
+        assert_eq!(jobs.recv().await, Some(("a/0".to_owned(), number)));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn guest_sends_with_a_delay_and_recognizes_a_duplicate() {
+    let (site, mut jobs) = site(1, 1).await;
+    let guest = till(&site, "a@shop").await;
+    let outbox = LocalOutbox::open(&guest, MemoryStore::new()).await.unwrap();
+    let started = Instant::now();
+    outbox.send(SALES, "a", &20).delay(secs(20)).await.unwrap();
+    for is_new in [true, false] {
+        assert_eq!(Queues::new(&guest).send(SALES, "a", &10).id(1).delay(secs(10)).if_new().await, Ok(is_new));
+    }
+    for delay in [10, 20] {
+        assert_eq!((jobs.recv().await.unwrap().1, started.elapsed().as_secs()), (delay, delay.into()));
+    }
+}

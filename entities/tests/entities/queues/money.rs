@@ -16,7 +16,7 @@ use tokio::time::sleep;
 use super::{Events, drained};
 
 /// Variable with the role of a child, its cookie file, its seed and its store, one in each line.
-const OPTIONS: &str = "QUEUES_TEST_NODE";
+pub(super) const OPTIONS: &str = "QUEUES_TEST_NODE";
 
 const ROLES: [&str; 3] = ["sender", "host", "worker"];
 const ACCOUNTS: u64 = 24;

@@ -1,6 +1,6 @@
 //! Messages of entities and of a `LocalOutbox`.
 
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use distribute::error::CallError;
 use distribute::{Bytes, Message};
@@ -10,7 +10,7 @@ use kit::{ip, millis, secs, until, within};
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
-use super::{FILES, Inbox, Member, NUMBERS, fail_saves, start};
+use super::{FILES, Inbox, Member, NUMBERS, fail_saves, neighbours, records, start};
 use crate::cluster::{Cluster, SEED};
 
 #[derive(Default, Serialize, Deserialize, Message)]
@@ -33,6 +33,10 @@ impl Sender {
         self.count += 1;
         context.send(NUMBERS, "k", &self.count);
         self.count
+    }
+
+    pub(super) fn remind(&self, context: &EntityContext, number: u64, delay: Duration) {
+        context.send_after(delay, NUMBERS, "k", &number);
     }
 
     fn add(&mut self, number: u64) -> u64 {
@@ -227,4 +231,49 @@ async fn flush_includes_late_saves() {
         outbox.send(NUMBERS, "k", &2).await.unwrap();
         assert_eq!(Inbox::of(&queues.consumer(NUMBERS, "a")).rest().await, [1, 2]);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn damaged_record_blocks_its_lane_until_it_is_deleted_or_restored() {
+    const KIND: &str = "distribute.outbox";
+    for is_restored in [false, true] {
+        let cluster = Cluster::new().await;
+        let disk = MemoryStore::new();
+        let outbox = LocalOutbox::open(&cluster.seed, disk.clone()).await.unwrap();
+        for (number, key) in (0..3).zip(neighbours("k")) {
+            outbox.send(NUMBERS, key, &number).await.unwrap();
+        }
+        drop(outbox);
+        let record = records(&disk, KIND, "").await.remove(1);
+        super::stored::replace(&disk, KIND, &record, Some("damaged".into())).await;
+        let host = Member::host(&cluster, 1).await;
+        let outbox = LocalOutbox::open(&cluster.seed, disk.clone()).await.unwrap();
+        let mut inbox = Inbox::of(&host.queues.consumer(NUMBERS, "a"));
+        assert_eq!(inbox.rest().await, [0]);
+        let [refused] = &outbox.refused()[..] else { panic!("{:?}", outbox.refused()) };
+        assert!(refused.key.is_none() && matches!(refused.error, QueueError::Store(StoreError::InvalidContent(_))));
+        if is_restored {
+            super::stored::replace(&disk, KIND, &record, Some(record.value.clone())).await;
+        } else {
+            outbox.delete_refused(refused).await.unwrap();
+        }
+        within(secs(31), outbox.flush()).await.unwrap();
+        assert_eq!(inbox.rest().await, if is_restored { &[1, 2][..] } else { &[2] });
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn damaged_message_of_an_entity_can_be_deleted() {
+    let cluster = Cluster::new().await;
+    let (first, senders) = host_senders(&cluster, 2).await;
+    senders.get("a").next().await.unwrap();
+    first.node.shutdown().await;
+    let record = records(&cluster.store, Sender::TAG, "").await.remove(0);
+    super::stored::replace(&cluster.store, Sender::TAG, &record, Some("damaged".into())).await;
+    let host = Member::host(&cluster, 1).await;
+    let (_second, senders) = host_senders(&cluster, 3).await;
+    senders.get("a").next().await.unwrap();
+    until("the record is listed", || senders.refused().len() == 1).await;
+    senders.delete_refused(&senders.refused()[0]).await.unwrap();
+    assert_eq!(Inbox::of(&host.queues.consumer(NUMBERS, "a")).rest().await, [2]);
 }

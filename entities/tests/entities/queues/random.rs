@@ -17,7 +17,8 @@ use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::oracle::{Event, Faults, History, Sent};
+use super::oracle::{Event, Faults, History, Sent, Worker};
+use super::runs::OnDrop;
 use super::{Events, Member, dead_letters, drained, records, stored_chunks};
 use crate::cluster::{Cluster, SEED};
 use crate::random::inject;
@@ -61,6 +62,7 @@ impl Counter {
 struct Senders {
     node: Node,
     sends: Events<(Sent, Effect)>,
+    stored_at: Events<(Sent, Instant)>,
     is_over: Arc<AtomicBool>,
 }
 
@@ -82,6 +84,9 @@ impl Senders {
                 0 => Entities::<Counter>::new(&self.node).get(0).pass_on(message).await.map_err(Into::into),
                 _ => Queues::new(&self.node).send(QUEUE, message.key(), &message).timeout(secs(sender * 3)).await,
             };
+            if sender > 0 && result.is_ok() {
+                self.stored_at.add((message, Instant::now()));
+            }
             self.record(message, result);
             message.number += 1;
         }
@@ -134,15 +139,16 @@ impl Run {
             counters.balance_delay(secs(1)).max_moves(256).save_every(secs(3)).await.unwrap();
         }
         for (name, events) in CONSUMERS.into_iter().zip(self.events.clone()).filter(|_| at > 0) {
-            let consumer = member.queues.consumer(QUEUE, name).attempts(ATTEMPTS).concurrency(self.random.usize(1..6));
-            tokio::spawn(consumer.run(move |job| handle(job, events)));
+            let worker = Worker { node: member.number, concurrency: self.random.usize(1..6) };
+            let consumer = member.queues.consumer(QUEUE, name).attempts(ATTEMPTS).concurrency(worker.concurrency);
+            tokio::spawn(consumer.run(move |job| handle(job, worker, events)));
         }
         self.members.insert(at, member);
     }
 
     /// Returns the name of the fault.
     async fn disturb(&mut self) -> &'static str {
-        let Self { cluster, random, members, faults, .. } = self;
+        let Self { cluster, random, members, faults, events, .. } = self;
         let names = ["restarts", "crashes", "store faults", "pauses", "partitions"];
         let name = names[random.usize(..[1, 3, 5][*faults as usize])];
         let at = random.usize(..members.len());
@@ -152,6 +158,9 @@ impl Run {
             inject(&member.store, if random.bool() { 0.0 } else { 0.05 }, random.u64(..));
         }
         sleep(millis(random.u64(..2000))).await;
+        for events in events.iter().filter(|_| name != "store faults") {
+            events.add(Event::Disturbed(members[at].number));
+        }
         match name {
             "restarts" => members.remove(at).node.shutdown().await,
             "crashes" => members.remove(at).crash(cluster),
@@ -207,10 +216,12 @@ impl Run {
     }
 }
 
-async fn handle(job: Job<Sent>, events: Events<Event>) -> Result<(), &'static str> {
+async fn handle(job: Job<Sent>, worker: Worker, events: Events<Event>) -> Result<(), &'static str> {
     let Job { value: message, id, position, attempt, .. } = job;
-    events.add(Event::Started { message, id, position });
-    sleep(millis(message.number % 4 * 100)).await;
+    events.add(Event::Started { message, id, position, worker, at: Instant::now() });
+    let _end = OnDrop(|| events.add(Event::Ended { message, worker, at: Instant::now() }));
+    let is_long = (message.sender * 7 + message.number) % 150 == 40;
+    sleep(if is_long { secs(7) } else { millis(message.number % 4 * 100) }).await;
     if message.always_fails() || message.number % 13 == 5 && attempt == 1 {
         events.add(Event::Failed(message));
         return Err("planned");
@@ -227,7 +238,8 @@ async fn search(seed: u64, counts: &mut BTreeMap<&'static str, usize>) {
     }
     let cluster = Cluster::on(network, MemoryStore::new(), SEED).await;
     let queues = Queues::new(&cluster.seed);
-    let senders = Senders { node: cluster.seed.clone(), sends: Events::new(), is_over: Arc::default() };
+    let senders =
+        Senders { node: cluster.seed.clone(), sends: Events::new(), stored_at: Events::new(), is_over: Arc::default() };
     let faults = [Faults::None, Faults::Crashes, Faults::All, Faults::All, Faults::Crashes][seed as usize % 5];
     let events = [Events::new(), Events::new()];
     let mut run = Run { cluster, random: random.fork(), faults, members: Vec::new(), next_number: 0, events };
@@ -260,7 +272,9 @@ async fn search(seed: u64, counts: &mut BTreeMap<&'static str, usize>) {
         let consumer = queues.consumer(QUEUE, name);
         drained(&consumer).await;
         let dead = dead_letters(&consumer).await.into_iter().map(|letter| letter.value.unwrap()).collect();
-        let history = History { sends: &sends, events: events.all(), dead, attempts: ATTEMPTS as usize, faults };
+        let stored_at = senders.stored_at.all().into_iter().collect();
+        let history =
+            History { sends: &sends, stored_at, events: events.all(), dead, attempts: ATTEMPTS as usize, faults };
         count("repetitions", history.check());
         count("dead letters", history.dead.len());
     }

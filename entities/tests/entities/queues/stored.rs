@@ -108,14 +108,14 @@ async fn crashed_host_allows_an_export_and_a_failed_import_leaves_no_record() {
 }
 
 /// Replaces or removes a record.
-async fn replace(store: &MemoryStore, record: &Record, value: Option<Bytes>) {
+pub(super) async fn replace(store: &MemoryStore, kind: &str, record: &Record, value: Option<Bytes>) {
     let Record { shard, name, .. } = record;
-    let epoch = store.rows(KIND, &format!("shard/{shard:04}")).await.unwrap()[0].version;
+    let epoch = store.rows(kind, &format!("shard/{shard:04}")).await.unwrap()[0].version;
     let removal = from_value(json!({ "shard": shard, "epoch": epoch, "name": name })).unwrap();
-    store.remove_records(KIND, &[removal]).await.unwrap();
+    store.remove_records(kind, &[removal]).await.unwrap();
     let records = Vec::from_iter(value.map(|value| Record { value, ..record.clone() }));
     let write = from_value(json!({ "shard": shard, "epoch": epoch, "records": records })).unwrap();
-    store.save_with_records(KIND, &[write]).await.unwrap();
+    store.save_with_records(kind, &[write]).await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -131,7 +131,7 @@ async fn damaged_or_missing_record_stops_its_section_until_it_is_restored() {
         let record = records(&cluster.store, KIND, word).await.remove(delivered as usize);
         let mut flipped = record.value.to_vec();
         flipped[record.value.len() - 18] ^= 1;
-        replace(&cluster.store, &record, (!is_missing).then(|| flipped.into())).await;
+        replace(&cluster.store, KIND, &record, (!is_missing).then(|| flipped.into())).await;
 
         let _host = Member::host(&cluster, 2).await;
         let mut inbox = Inbox::of(&queues.consumer(NUMBERS, "a"));
@@ -139,7 +139,7 @@ async fn damaged_or_missing_record_stops_its_section_until_it_is_restored() {
         assert!(matches!(queues.send(NUMBERS, "k", &0).await, Err(QueueError::Store(StoreError::InvalidContent(_)))));
         queues.send(NUMBERS, "elsewhere", &500).await.unwrap();
         assert_eq!(inbox.next().await.value, 500);
-        replace(&cluster.store, &record, Some(record.value.clone())).await;
+        replace(&cluster.store, KIND, &record, Some(record.value.clone())).await;
         assert_eq!(inbox.rest().await, Vec::from_iter(delivered..130));
         assert_eq!(queues.stats(NUMBERS).await.unwrap().error, None);
     }
