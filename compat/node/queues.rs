@@ -94,6 +94,30 @@ pub(crate) async fn run(node: &Node, words: &[&str]) -> Result {
             worker.abort();
             return Ok(jobs.into_values().collect());
         }
+        #[cfg(feature = "since-0-1-4")]
+        ["try", operation, line] => {
+            let line = line.to_owned();
+            let delay = std::time::Duration::from_secs(3);
+            let send = || queues.send(LINES, "key", &line).timeout(LONG);
+            let result = match operation {
+                "delay" => send().delay(delay).await,
+                "delay-locally" => outbox(node).await?.send(LINES, "key", &line).delay(delay).await,
+                "if-new" => send().if_new().await.map(drop),
+                "cancel" => queues.consumer(LINES, "reader").cancel("key").await.map(drop),
+                "purge" => queues.consumer(LINES, "reader").purge().await.map(drop),
+                _ => panic!("unknown operation {operation:?}"),
+            };
+            return Ok(json!(result.err().map(|error| format!("{error:?}"))));
+        }
+        // Returns when a job has started that never ends.
+        ["hang"] => {
+            let (sender, mut started) = tokio::sync::mpsc::unbounded_channel();
+            tokio::spawn(queues.consumer(LINES, "reader").run(async move |_| {
+                let _ = sender.send(());
+                std::future::pending::<std::result::Result<(), String>>().await
+            }));
+            started.recv().await;
+        }
         _ => panic!("unknown command {words:?}"),
     }
     Ok(Value::Null)

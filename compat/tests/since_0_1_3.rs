@@ -1,5 +1,7 @@
 //! Feeds, queues, outboxes, guests and supervisors.
 
+mod before_0_1_4;
+
 use serde_json::{Value, json};
 
 use crate::harness::{Build, Cluster, Process, call_between, new_database, output_of};
@@ -7,6 +9,7 @@ use crate::harness::{Build, Cluster, Process, call_between, new_database, output
 in_both_orders!(
     feed_delivers_until_its_publisher_has_stopped,
     queues_move_between_the_builds,
+    running_job_survives_the_hosts_of_both_builds,
     stored_messages_arrive,
     guest_uses_its_gate,
     supervised_actors_restart_for_their_callers,
@@ -55,6 +58,24 @@ fn queues_move_between_the_builds(first: Build, second: Build) {
         new.stop();
         server.stop();
     }
+}
+
+fn running_job_survives_the_hosts_of_both_builds(first: Build, second: Build) {
+    let cluster = Cluster::new();
+    let reader = cluster.start(first, "reader", "");
+    let worker = cluster.join(second, "worker", &reader, "");
+    let mut host = cluster.join(first, "host", &reader, "");
+    run_all(&host, &["queues host sqlite", "queues send long", "queues send next"]);
+    worker.run("queues hang");
+    for (build, name) in [(second, "second"), (first, "third")] {
+        let next = cluster.join(build, name, &reader, "");
+        run_all(&next, &["queues host sqlite"]);
+        std::mem::replace(&mut host, next).stop();
+    }
+    worker.stop();
+    assert_eq!(reader.run("queues receive next"), json!(["long", "next"]));
+    host.stop();
+    reader.stop();
 }
 
 /// Leaves a message and its dead letter in a queue, and another message in the outbox of an entity.
