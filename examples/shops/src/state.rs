@@ -77,6 +77,8 @@ pub struct Shop {
     pub last_reading: Option<Reading>,
     pub last_receipt: Option<String>,
     /// Position of the last sale in its queue. A sale can run again after a crash.
+    ///
+    /// Positions repeat after a restore. This one goes back with them, because shops and queues share one database.
     last_sale: u64,
 }
 
