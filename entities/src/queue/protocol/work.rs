@@ -1,7 +1,7 @@
 //! Messages between workers and hosts. Each side sends the variants that 0.1.3 lacks only after [`ToWorker::Joined`].
 
 use distribute::rpc::RequestStream;
-use distribute::{Message, Method, NodeId};
+use distribute::{Group, Message, Method, NodeId};
 use serde::{Deserialize, Serialize};
 
 use super::Failure;
@@ -14,6 +14,9 @@ pub(in crate::queue) const WORK: Method<Open, ToWorker, RequestStream<FromWorker
 
 /// Any host accepts it, and passes it to the owner of the section.
 pub(in crate::queue) const REPORT: Method<Report, Verdict> = Method::new("distribute-queues.report");
+
+/// The hosts that accept claims. Those of 0.1.3 are not in it.
+pub(in crate::queue) const CLAIM_HOSTS: Group<()> = Group::new("distribute.queues.claims");
 
 /// Maximum length of the text of a handler's error, in bytes.
 const MAX_ERROR_LEN: usize = 1024;
@@ -72,6 +75,11 @@ pub(in crate::queue) enum Offer {
     Alone,
     /// One message with at most this many crashes. The worker may accept it as `Alone`.
     Suspect(u8),
+    /// The first of these messages is a retry, which has been due for this time. The worker accepts them as `UpTo`.
+    Retries {
+        count: u32,
+        waited: Millis,
+    },
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

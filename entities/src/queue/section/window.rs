@@ -94,6 +94,8 @@ pub(in crate::queue) struct Window {
 struct Entry {
     item: Item,
     time: Millis,
+    /// Time since which it is the first message of its key. Keys with a backlog thus take turns with the others.
+    first_since: Millis,
     /// The next entry of its key.
     next: Option<Position>,
     place: Place,

@@ -12,6 +12,7 @@ use futures_util::future::join;
 
 use super::Server;
 use crate::error::{HostError, StoreError};
+use crate::queue::protocol::work::CLAIM_HOSTS;
 use crate::queue::worker::Workers;
 use crate::queue::{KIND, OutboxStats};
 use crate::shards::inspection::{KeyInfo, KeyRequest};
@@ -53,9 +54,10 @@ impl QueueHosting {
         Self { manages_dead_letters: true, ..self }
     }
 
-    /// Sets the time for which a move to another host waits for running jobs. The default is 2 s. Keep it below
-    /// [`Config::shutdown_timeout`](distribute::Config::shutdown_timeout). Longer jobs continue, unless their worker or one of the
-    /// two hosts has 0.1.3. A host that drains first waits for the jobs of its own node.
+    /// Sets the time for which a host that drains waits for the jobs of other nodes, after those of its own. The default is 2 s.
+    /// Keep it below [`Config::shutdown_timeout`](distribute::Config::shutdown_timeout). Longer jobs continue with the next host.
+    ///
+    /// While a worker or a host has 0.1.3, each move of a section waits this long, and longer jobs run again.
     pub fn move_timeout(mut self, timeout: Duration) -> Self {
         self.startup.settings.move_timeout = timeout.min(LONGEST);
         self
@@ -100,7 +102,10 @@ impl QueueHosting {
         let duty =
             add_duty(&node, Phase::Prepare, "jobs of other nodes").ok_or(HostError::Node(RegistryError::Shutdown))?;
         let workers = node.extension(Workers::default);
+        let in_group = node.mailbox();
+        node.groups().join(CLAIM_HOSTS, &in_group).map_err(HostError::Node)?;
         tokio::spawn(async move {
+            let _in_group = in_group;
             tokio::select! {
                 biased;
                 () = host.stopped() => {}

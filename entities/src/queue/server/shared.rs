@@ -8,10 +8,12 @@ use tokio::time::Instant;
 
 use crate::error::StoreError;
 use crate::lock;
+use crate::protocol::group;
 use crate::queue::name::SectionKey;
+use crate::queue::protocol::work::CLAIM_HOSTS;
 use crate::queue::section::{CallId, Section, Window};
 use crate::queue::stored::{Millis, system_time};
-use crate::queue::{QueueStats, TARGET};
+use crate::queue::{KIND, QueueStats, TARGET};
 use crate::shards::Shards;
 
 pub(super) struct Shared {
@@ -72,6 +74,11 @@ impl Shared {
             section.windows.values().map(Window::running).sum()
         });
         running.unwrap_or(0)
+    }
+
+    /// A host that has just started also counts as one of 0.1.3.
+    pub(super) fn has_old_hosts(&self) -> bool {
+        self.host.node.upgrade().is_some_and(|node| node.groups().count(CLAIM_HOSTS) < node.groups().count(group(KIND)))
     }
 
     pub(super) fn next_call(&self) -> CallId {

@@ -195,7 +195,7 @@ impl Task {
         self.with(|section, _| section.state().saves > 0)
     }
 
-    /// Ends the deliveries of a closing shard. Returns true when its jobs have ended, or have had their time.
+    /// Ends the deliveries of a closing shard. Returns true when the jobs that cannot move have ended, or have had their time.
     fn close_if_due(&mut self) -> bool {
         let phase = *self.owned.phase.borrow_and_update();
         if phase == Phase::Open {
@@ -204,9 +204,11 @@ impl Task {
             }
             return false;
         }
+        let has_old_hosts = self.shared.has_old_hosts();
         self.with(|section, now| {
             section.windows.values_mut().for_each(Window::close);
-            let is_due = phase >= Phase::Stopped || section.windows.values().all(|window| window.running() == 0);
+            let is_due =
+                phase >= Phase::Stopped || !section.windows.values().any(|window| window.delays_move(has_old_hosts));
             if is_due {
                 section.windows.values_mut().for_each(|window| window.hand_over(now));
             }

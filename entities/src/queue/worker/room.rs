@@ -3,14 +3,16 @@
 //! A job that has crashed its process looks like the jobs beside it. These *suspects* first run alone, which finds the cause
 //! with the fewest crashes. If that takes long, they run together again, and each further crash quarters their number.
 
+use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use tokio::sync::{OwnedRwLockReadGuard, OwnedRwLockWriteGuard, OwnedSemaphorePermit, RwLock, Semaphore};
+use tokio::sync::{OwnedRwLockReadGuard, OwnedRwLockWriteGuard, OwnedSemaphorePermit, RwLock, Semaphore, watch};
 use tokio::time::{Instant, timeout};
 
 use crate::lock;
 use crate::queue::protocol::work::{CRASHES_OF_SUSPECT, Offer};
+use crate::queue::stored::Millis;
 
 /// Total time for which a worker runs suspects alone, or waits for that, although they could run together.
 const ISOLATION_TIME: Duration = Duration::from_secs(5);
@@ -23,6 +25,31 @@ pub(super) struct Rooms {
     isolation_left: Arc<Mutex<Duration>>,
     /// Each offer that waits has a clone.
     waiting: Arc<()>,
+    /// Times at which the offered retries were due, in nanoseconds from `created`.
+    retries: watch::Sender<BTreeSet<i128>>,
+    created: Instant,
+}
+
+struct PlaceOfRetry<'a> {
+    retries: &'a watch::Sender<BTreeSet<i128>>,
+    due: i128,
+}
+
+impl<'a> PlaceOfRetry<'a> {
+    fn new(retries: &'a watch::Sender<BTreeSet<i128>>, mut due: i128) -> Self {
+        retries.send_modify(|retries| {
+            while !retries.insert(due) {
+                due += 1;
+            }
+        });
+        Self { retries, due }
+    }
+}
+
+impl Drop for PlaceOfRetry<'_> {
+    fn drop(&mut self) {
+        self.retries.send_modify(|retries| _ = retries.remove(&self.due));
+    }
 }
 
 /// The room for the jobs of one offer.
@@ -68,7 +95,15 @@ impl Rooms {
     pub(super) fn new(concurrency: usize, suspects: Arc<RwLock<()>>) -> Self {
         let free = Arc::new(Semaphore::new(concurrency));
         let isolation_left = Arc::new(Mutex::new(ISOLATION_TIME));
-        Self { concurrency, free, suspects, isolation_left, waiting: Arc::default() }
+        Self {
+            concurrency,
+            free,
+            suspects,
+            isolation_left,
+            waiting: Arc::default(),
+            retries: watch::Sender::default(),
+            created: Instant::now(),
+        }
     }
 
     pub(super) async fn wait_for(&self, offer: Offer) -> Room {
@@ -76,15 +111,26 @@ impl Rooms {
         match offer {
             Offer::Alone => self.alone(None).await,
             Offer::Suspect(crashes) => self.for_suspect(crashes).await,
-            Offer::UpTo(offered) => {
-                let mut permits = self.acquire(1).await;
-                let further = offered.saturating_sub(1).min(self.free.available_permits() as u32);
-                if let Ok(further) = self.free.clone().try_acquire_many_owned(further) {
-                    permits.merge(further);
-                }
-                Room { accepted: Offer::UpTo(permits.num_permits() as u32), permits, among_suspects: None, alone: None }
-            }
+            Offer::UpTo(count) => self.up_to(count, self.acquire(1).await),
+            Offer::Retries { count, waited } => self.up_to(count, self.acquire_for_retry(waited).await),
         }
+    }
+
+    fn up_to(&self, count: u32, mut permits: OwnedSemaphorePermit) -> Room {
+        let free = self.free.available_permits().saturating_sub(self.retries.borrow().len());
+        if let Ok(further) = self.free.clone().try_acquire_many_owned(count.saturating_sub(1).min(free as u32)) {
+            permits.merge(further);
+        }
+        Room { accepted: Offer::UpTo(permits.num_permits() as u32), permits, among_suspects: None, alone: None }
+    }
+
+    /// Sections take turns, but those with retries share one turn, the oldest first. Otherwise a section with few failing
+    /// messages would repeat them, while older messages wait in another one.
+    async fn acquire_for_retry(&self, waited: Millis) -> OwnedSemaphorePermit {
+        let due = self.created.elapsed().as_nanos() as i128 - i128::from(waited) * 1_000_000;
+        let place = PlaceOfRetry::new(&self.retries, due);
+        let _ = self.retries.subscribe().wait_for(|retries| retries.first() == Some(&place.due)).await;
+        self.acquire(1).await
     }
 
     async fn acquire(&self, count: usize) -> OwnedSemaphorePermit {

@@ -24,8 +24,8 @@ async fn retries_go_behind_a_message_that_was_ready_before() {
         sleep(secs(10)).await;
         Err("planned")
     }));
-    // The first attempts take 625 s. The sections differ in their lengths.
-    within(secs(800), healthy.recv()).await;
+    // The first attempts take 625 s. The sections differ in their lengths, and each gives one job per round trip.
+    within(secs(700), healthy.recv()).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -63,6 +63,18 @@ async fn backlog_of_a_few_keys_delays_no_other_key() {
         send_numbers(&queues, 320).await;
         within(secs(5), kit::until("the others start again", || others() == 640)).await;
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn keys_with_a_backlog_take_turns_with_a_new_key_on_a_busy_worker() {
+    let (_cluster, _host, queues) = start().await;
+    let busy = Vec::from_iter(neighbours("k").take(8));
+    send_all(busy.iter().cycle().take(800).map(|key| queues.send(NUMBERS, key, &0))).await;
+    queues.send(NUMBERS, "k", &1).await.unwrap();
+    let runs = Runs::default();
+    runs.work(&queues.consumer(NUMBERS, "a").concurrency(2), secs(1));
+    runs.started(9).await;
+    assert_eq!(runs.values()[8], 1);
 }
 
 #[tokio::test(start_paused = true)]

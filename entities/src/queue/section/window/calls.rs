@@ -193,7 +193,7 @@ impl Window {
             return Some(ToWorker::Saved { heartbeat, has_marks: !self.lacks_marks });
         }
         let (turn, response) = match &self.calls[&id].turn {
-            Turn::Idle => (Turn::Idle, ToWorker::Offer(self.offer(id)?)),
+            Turn::Idle => (Turn::Idle, ToWorker::Offer(self.offer(id, now)?)),
             Turn::Taken(positions, changes) if self.has_saved(*changes) => self.start(id, positions.clone(), now),
             Turn::Settling(changes) if self.has_saved(*changes) => (Turn::Idle, ToWorker::Settled),
             _ => return None,
@@ -212,17 +212,21 @@ impl Window {
         next.map(|(_, position)| *position).filter(|_| !self.is_closing)
     }
 
-    fn offer(&mut self, id: CallId) -> Option<Offer> {
+    fn offer(&mut self, id: CallId, now: Millis) -> Option<Offer> {
         for is_suspect in [true, false] {
             let Some(next) = self.next_for(id, is_suspect) else { continue };
             if std::mem::replace(&mut self.call(id).reserved(is_suspect).is_offered, true) {
                 continue;
             }
             let call = &self.calls[&id];
+            let is_old = call.terms.old_worker.is_some();
+            let count = MAX_OFFER.min(call.ordinary.messages.len() + self.ready.len()) as u32;
+            let Note { crashes, retry_at, .. } = self.note(next);
             return Some(match is_suspect {
-                true if call.terms.old_worker.is_some() => Offer::Alone,
-                true => Offer::Suspect(self.note(next).crashes),
-                false => Offer::UpTo(MAX_OFFER.min(call.ordinary.messages.len() + self.ready.len()) as u32),
+                true if is_old => Offer::Alone,
+                true => Offer::Suspect(crashes),
+                false if is_old || retry_at == 0 => Offer::UpTo(count),
+                false => Offer::Retries { count, waited: now.saturating_sub(retry_at) },
             });
         }
         None
@@ -270,7 +274,7 @@ impl Window {
         let (is_suspect, count, max_crashes) = match accepted {
             Offer::Alone => (true, 1, u8::MAX),
             Offer::Suspect(crashes) => (true, 1, crashes),
-            Offer::UpTo(count) => (false, MAX_OFFER.min(count as usize), u8::MAX),
+            Offer::UpTo(count) | Offer::Retries { count, .. } => (false, MAX_OFFER.min(count as usize), u8::MAX),
         };
         if !std::mem::take(&mut self.call(id).reserved(is_suspect).is_offered) {
             return;

@@ -129,6 +129,11 @@ impl Window {
         self.holders.values().map(|holder| holder.jobs.len()).sum()
     }
 
+    /// Returns whether a move would repeat jobs.
+    pub(in crate::queue) fn delays_move(&self, has_old_hosts: bool) -> bool {
+        self.holders.values().any(|holder| !holder.jobs.is_empty() && (has_old_hosts || holder.node.is_none()))
+    }
+
     pub(in crate::queue) fn take_repetitions(&mut self) -> BTreeMap<Repetition, u64> {
         std::mem::take(&mut self.repetitions)
     }

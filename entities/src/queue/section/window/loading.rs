@@ -3,7 +3,7 @@
 //! Messages that wait for their key get half of the window, and each key a part of that. The window keeps only the positions
 //! of further ones, and reads them again when it is their turn. No key can thus hide the others.
 
-use std::collections::VecDeque;
+use std::collections::{VecDeque, hash_map};
 use std::ops::Range;
 
 use super::{CallId, Entry, Place, Window};
@@ -109,7 +109,8 @@ impl Window {
     pub(in crate::queue) fn load(&mut self, chunks: &[Chunk], now: Millis) {
         for chunk in chunks {
             assert!(chunk.first <= self.next_unread(), "a window skips no message");
-            if self.entries.len() >= MAX_LEN + MAX_LEN / 10 || self.size >= MAX_SIZE + MAX_SIZE / 10 {
+            let is_full = self.entries.len() >= MAX_LEN + MAX_LEN / 10 || self.size >= MAX_SIZE + MAX_SIZE / 10;
+            if is_full || self.ranges() >= MAX_RANGES && !self.lines.is_empty() {
                 return;
             }
             for (position, item) in chunk.positions().zip(&chunk.items.0) {
@@ -187,11 +188,22 @@ impl Window {
 
     fn insert(&mut self, position: Position, item: Item, time: Millis, now: Millis) {
         self.size += item.size();
-        let line = self.lines.entry(item.key.clone()).or_default();
+        let line = self.lines.entry(item.key.clone());
+        let first_since = if matches!(line, hash_map::Entry::Vacant(_)) { time } else { now };
+        let line = line.or_default();
         line.loaded.add(item.size());
         let previous = line.ends.replace((line.first().unwrap_or(position), position));
         let place = Place::Behind;
-        let entry = Entry { item, time, next: None, place, last_call: CallId(0), unsuitable: Vec::new(), error: None };
+        let entry = Entry {
+            item,
+            time,
+            first_since,
+            next: None,
+            place,
+            last_call: CallId(0),
+            unsuitable: Vec::new(),
+            error: None,
+        };
         self.entries.insert(position, entry);
         match previous {
             Some((_, last)) => self.entry(last).next = Some(position),
@@ -217,6 +229,7 @@ impl Window {
     pub(super) fn continue_key(&mut self, key: &Key, now: Millis) {
         let first = self.lines.get(key).and_then(Line::first);
         if let Some(first) = first.filter(|first| self.entries[first].place == Place::Behind) {
+            self.entry(first).first_since = now;
             self.place(first, now);
         }
     }

@@ -93,8 +93,8 @@ impl Window {
     fn schedule(&mut self, position: Position, now: Millis) -> Place {
         let note = self.note(position);
         let entry = &self.entries[&position];
-        // A retry goes behind the messages that were stored before it was due.
-        let since = entry.time.max(note.retry_at);
+        // A retry goes behind the messages that were ready before it was due.
+        let since = entry.first_since.max(note.retry_at);
         let has_reason = note.is_suspect() || entry.error.is_some();
         if has_reason && self.max_attempts.is_some_and(|max| note.attempts >= max) {
             self.dying.push(position);
