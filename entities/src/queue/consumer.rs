@@ -119,7 +119,7 @@ impl<T: Message> Consumer<T> {
     /// lets it finish. The host reads the backlog and the delayed messages of the key's section, so the time grows with them.
     ///
     /// # Errors
-    /// [`QueueError`], such as `Unsupported`. Some messages may be discarded then, so repeat the call. If a host fails
+    /// [`QueueError`], such as `Unsupported`. Some messages may be discarded then, so repeat the call. If a host or its store fails
     /// meanwhile, the number can be too low.
     ///
     /// # Cancel safety

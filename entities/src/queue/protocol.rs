@@ -67,6 +67,11 @@ pub(super) enum Command {
 }
 
 impl Command {
+    /// Returns whether other records may wait for those of this command before they can be removed.
+    pub(super) fn may_free_space(&self) -> bool {
+        matches!(self, Self::Append { source: Source::Handler | Source::Outbox { .. }, .. } | Self::Discard(_))
+    }
+
     /// Returns a command that each host can read, if the options allow it.
     pub(super) fn append(items: Items, source: Source, options: Options) -> Self {
         if options == Options::default() {

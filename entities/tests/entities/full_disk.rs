@@ -152,6 +152,47 @@ async fn delayed_messages_that_have_filled_the_disk_arrive() {
     node.shutdown().await;
 }
 
+#[tokio::test]
+#[ignore = "needs a file system of 16 MiB in SMALL_DISK, which .ci/entities mounts"]
+async fn outbox_forwards_to_a_queue_in_the_store_that_it_has_filled() {
+    let disk = Disk::new();
+    disk.fill();
+    disk.free(4 << 20);
+    let node = start().await;
+    let store = disk.open().await;
+    let outbox = LocalOutbox::open(&node, store.clone()).await.unwrap();
+    let first = Queue::<Bytes>::new("first");
+    let sent = send_until_full(async |key, value| outbox.send(first.clone(), key, value).await).await;
+    assert!(sent > 100, "{sent}");
+    let queues = Queues::new(&node);
+    queues.host(store).await.unwrap();
+    let next = queues.clone();
+    tokio::spawn(
+        queues.consumer(first, "a").run(async move |job| next.send(FILES, job.key, &job.value).id(job.id).await),
+    );
+    all_arrive(&queues, sent).await;
+    node.shutdown().await;
+}
+
+#[tokio::test]
+#[ignore = "needs a file system of 16 MiB in SMALL_DISK, which .ci/entities mounts"]
+async fn two_consumers_purge_the_delayed_messages_that_have_filled_the_disk() {
+    let disk = Disk::new();
+    disk.fill();
+    disk.free(6 << 20);
+    let node = start().await;
+    let queues = Queues::new(&node);
+    queues.host(disk.open().await).await.unwrap();
+    let consumers = ["a", "b"].map(|name| queues.consumer(FILES, name));
+    tokio::try_join!(consumers[0].create(), consumers[1].create()).unwrap();
+    let sent = send_until_full(async |key, value| queues.send(FILES, key, value).delay(secs(3600)).await).await;
+    assert!(sent > 400, "{sent}");
+    for consumer in consumers {
+        assert_eq!(consumer.purge().await, Ok(sent as u64));
+    }
+    node.shutdown().await;
+}
+
 #[derive(Default, Serialize, Deserialize, Message)]
 #[message(tag = "test.text")]
 struct Text(String);

@@ -1,9 +1,10 @@
 //! The task of a section. Each of its rounds reads messages for the workers, saves one draft, and removes obsolete records.
 
+mod round;
+
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use distribute::Effect;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::{JoinError, JoinSet};
 use tokio::time::{sleep, timeout};
@@ -11,19 +12,13 @@ use tokio::time::{sleep, timeout};
 use super::shared::Shared;
 use super::{RETRY_DELAY, Server};
 use crate::LONGEST;
-use crate::error::StoreError;
 use crate::phase::Phase;
-use crate::protocol::Rejection;
-use crate::queue::TARGET;
 use crate::queue::protocol::{Command, Failure, Reply};
-use crate::queue::section::{Draft, MAX_OBSOLETE, Section, Window};
+use crate::queue::section::{MAX_OBSOLETE, Section, Window};
 use crate::queue::stored::Millis;
-use crate::shards::{OwnedKey, SaveFailure};
+use crate::shards::OwnedKey;
 
 const RETRY_MILLIS: Millis = RETRY_DELAY.as_millis() as Millis;
-
-/// Maximum number of commands in one round.
-const MAX_COMMANDS: usize = 4096;
 
 /// Number of obsolete records that are removed at once. Fewer ones wait for others.
 const MANY_OBSOLETE: usize = 32;
@@ -31,9 +26,6 @@ const REMOVAL_DELAY: Millis = 1000;
 
 /// Time between two checks of the workers that have jobs and no call.
 const ABSENCE_INTERVAL: Millis = 250;
-
-/// Size of the messages of a round [`Round::OnlyDue`], in bytes.
-const DUE_SIZE: usize = 32 << 10;
 
 type ReplySender = oneshot::Sender<Result<Reply, Failure>>;
 
@@ -85,16 +77,6 @@ struct Times {
 
 /// The section must be loaded again.
 struct Outdated;
-
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Round {
-    Ordinary,
-    /// Has no records, so that a store that refuses them still gets the acknowledgements that make room.
-    OnlyState,
-    /// Appends a few delayed messages, which may be all that fills the store.
-    OnlyDue,
-    Last,
-}
 
 impl Task {
     pub(super) fn new(
@@ -167,9 +149,7 @@ impl Task {
     /// Runs until the shard closes. An idle section ends if it has never been stored, or if its host needs the room.
     async fn serve(&mut self) -> Result<(), Outdated> {
         while !self.close_if_due() {
-            if !self.round(Round::Ordinary).await? {
-                self.save_less().await?;
-            }
+            self.work().await?;
             self.remove_obsolete();
             let makes_room = std::mem::take(&mut self.is_unwanted) && self.with(|section, _| section.is_unused());
             let is_idle = !self.is_unsure && self.inputs.is_empty() && self.discards.is_empty();
@@ -178,17 +158,7 @@ impl Task {
             }
             self.wait().await;
         }
-        self.round(Round::Last).await.map(drop)
-    }
-
-    /// Makes the progress that a full store allows.
-    async fn save_less(&mut self) -> Result<(), Outdated> {
-        if !self.round(Round::OnlyState).await? {
-            self.times.saves_from = self.now() + RETRY_MILLIS;
-        } else if self.with(|section, now| section.is_stuck_with_due(now)) {
-            self.round(Round::OnlyDue).await?;
-        }
-        Ok(())
+        self.last_round().await
     }
 
     fn is_stored(&self) -> bool {
@@ -216,129 +186,8 @@ impl Task {
         })
     }
 
-    /// Returns false if the store has refused the save.
-    async fn round(&mut self, round: Round) -> Result<bool, Outdated> {
-        let may_read = round != Round::Last && self.now() >= self.times.reads_from;
-        let mut replies = self.apply_discards().await;
-        let mut read = if may_read { self.fill_windows().await } else { Ok(()) };
-        self.shared.check_workers();
-        // The rest is for the state and the last addition.
-        let room = if round == Round::OnlyDue { DUE_SIZE } else { self.shared.host.max_batch_size().div_ceil(4) };
-        let is_complete = matches!(round, Round::Ordinary | Round::Last);
-        let adds_records = is_complete && self.now() >= self.times.records_from;
-        let mut draft = self.with(|section, now| section.draft(now, room, adds_records));
-        self.shared.changed.send_replace(());
-        draft.needs_save |= self.is_unsure || round == Round::Last && self.is_stored();
-        if may_read && (adds_records || round == Round::OnlyDue) {
-            read = read.and(self.release_delayed(&mut draft).await);
-        }
-        if is_complete {
-            replies.extend(self.apply_inputs(&mut draft).await);
-        }
-        if may_read {
-            let swept = self.sweep(&mut draft, self.times.store_full_at).await;
-            self.on_read(read.and(swept));
-        }
-        let saved = self.save(draft, round).await?;
-        for (sender, reply) in replies {
-            let _ = sender.send(saved.clone().map(|()| reply));
-        }
-        Ok(saved.is_ok())
-    }
-
-    fn on_read(&mut self, result: Result<(), StoreError>) {
-        if result.is_err() {
-            self.times.reads_from = self.now() + RETRY_MILLIS;
-        }
-        self.shared.on_read(&result);
-    }
-
-    /// Returns the replies that wait for the save.
-    async fn apply_inputs(&mut self, draft: &mut Draft) -> Vec<(ReplySender, Reply)> {
-        let mut replies = Vec::new();
-        for _ in 0..MAX_COMMANDS {
-            let Some(input) = draft.has_room().then(|| self.next_input()).flatten() else { break };
-            let Some(command) = input.command.upgrade() else { continue };
-            match self.apply(&command, draft).await {
-                Ok(Applied::AfterSave(reply)) => replies.push((input.reply, reply)),
-                Ok(Applied::Now(reply)) => _ = input.reply.send(Ok(reply)),
-                Ok(Applied::BeforeNextDraft) => self.discards.push(input),
-                Err(failure) => _ = input.reply.send(Err(failure)),
-            }
-        }
-        replies
-    }
-
-    async fn apply_discards(&mut self) -> Vec<(ReplySender, Reply)> {
-        let mut replies = Vec::new();
-        for Input { command, reply } in std::mem::take(&mut self.discards) {
-            let command = command.upgrade();
-            let Some(Command::Discard(discard)) = command.as_deref() else { continue };
-            match self.discard_backlog(discard).await {
-                Ok(discarded) => replies.push((reply, Reply::Discarded(discarded))),
-                Err(failure) => _ = reply.send(Err(failure)),
-            }
-        }
-        replies
-    }
-
     fn next_input(&mut self) -> Option<Input> {
         self.first_input.take().or_else(|| self.inputs.try_recv().ok())
-    }
-
-    async fn save(&mut self, mut draft: Draft, round: Round) -> Result<Result<(), Failure>, Outdated> {
-        let dead_letters = draft.new_dead_letters();
-        let mut annex = None;
-        if draft.needs_save {
-            annex = match self.write(&mut draft, round == Round::OnlyDue).await {
-                Ok(annex) => annex,
-                Err(SaveFailure::Refused(error, effect)) => return Ok(Err(self.on_refusal(error, effect))),
-                Err(SaveFailure::Outdated) => return Err(Outdated),
-            };
-            self.is_unsure = false;
-        }
-        self.with(|section, now| section.commit(draft, annex, now));
-        self.shared.changed.send_replace(());
-        if dead_letters > 0 {
-            tracing::warn!(target: TARGET, queue = self.shared.key.queue(), count = dead_letters, "dead letters stored");
-        }
-        Ok(Ok(()))
-    }
-
-    /// Returns the name of the new annex. It is left out if a full store would refuse the acknowledgements because of it.
-    async fn write(&mut self, draft: &mut Draft, is_replacement: bool) -> Result<Option<String>, SaveFailure> {
-        let (state, mut records) = self.with(|section, _| section.seal(draft));
-        let Some(annex) = self.with(|section, _| section.changed_annex(draft)) else {
-            return self.owned.save(state, records, is_replacement).await.map(|()| None);
-        };
-        let name = annex.name.clone();
-        let is_only_record = records.is_empty();
-        records.push(annex);
-        match self.owned.save(state.clone(), records, is_replacement).await {
-            Err(SaveFailure::Refused(error, Effect::NotDone)) if is_only_record => {
-                self.report_if_full(&error);
-                self.owned.save(state, Vec::new(), false).await.map(|()| None)
-            }
-            saved => saved.map(|()| Some(name)),
-        }
-    }
-
-    fn report_if_full(&mut self, error: &StoreError) {
-        let now = self.now();
-        if matches!(error, StoreError::Full(_)) && self.times.store_full_at.is_none_or(|at| now >= at + RETRY_MILLIS) {
-            self.times.store_full_at = Some(now);
-            self.server.store_full.send_replace(());
-        }
-    }
-
-    fn on_refusal(&mut self, error: StoreError, effect: Effect) -> Failure {
-        self.times.records_from = self.now() + RETRY_MILLIS;
-        self.report_if_full(&error);
-        if effect == Effect::NotDone {
-            return Failure::Store(error);
-        }
-        self.is_unsure = true;
-        Failure::Rejected(Rejection::Interrupted(error.to_string()))
     }
 
     fn removal_time(&mut self) -> Option<Millis> {

@@ -24,7 +24,12 @@ impl SqliteStore {
         let kind = kind.to_owned();
         let writes = writes.to_vec();
         // A section of a queue acknowledges with a state alone.
-        let purpose = Purpose::of(writes.iter().any(|write| !write.records.is_empty() && !write.is_replacement));
+        let adding = || writes.iter().filter(|write| !write.records.is_empty());
+        let purpose = match adding().next() {
+            None => Purpose::Upkeep,
+            Some(_) if adding().all(|write| write.is_replacement) => Purpose::Replacement,
+            Some(_) => Purpose::Addition,
+        };
         self.write(purpose, move |connection| save(connection, &kind, &writes)).await
     }
 

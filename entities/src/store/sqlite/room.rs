@@ -17,8 +17,9 @@ use crate::error::StoreError;
 /// Size that the log can always reach, in bytes.
 const LOG_SIZE: u64 = 1 << 20;
 
-/// Growth of the database that only upkeep may use, in bytes.
-const UPKEEP_SIZE: u64 = 1 << 20;
+/// Growth of the database that additions may not use, and the part of it that replacements may not use either, in bytes.
+const UPKEEP_SIZE: u64 = 1280 << 10;
+const MIN_UPKEEP_SIZE: u64 = 192 << 10;
 
 /// Space for the index of the log, or for the metadata of a growing file, in bytes.
 const MARGIN_SIZE: u64 = 64 << 10;
@@ -30,7 +31,9 @@ const MAX_SURPLUS_SIZE: u64 = 16 << 20;
 pub(super) enum Purpose {
     /// States of entities, and records.
     Addition,
-    /// Leases, acknowledgements, deletions, and records that replace others.
+    /// Records without which others cannot be removed.
+    Replacement,
+    /// Leases, acknowledgements and deletions.
     Upkeep,
 }
 
@@ -158,9 +161,10 @@ impl Room {
         let before = self.pages(&transaction)?;
         let result = work(&transaction).map_err(failed)?;
         let after = self.pages(&transaction)?;
-        if purpose == Purpose::Addition && after.used() > before.used() {
+        if purpose != Purpose::Upkeep && after.used() > before.used() {
+            let kept = if purpose == Purpose::Addition { UPKEEP_SIZE } else { MIN_UPKEEP_SIZE };
             // The database never shrinks, so the space that upkeep has used returns as free pages.
-            self.require(self.debt(after) + (self.missing_log() + UPKEEP_SIZE).saturating_sub(after.free))?;
+            self.require(self.debt(after) + (self.missing_log() + kept).saturating_sub(after.free))?;
         } else if after.all > before.all {
             self.require(self.debt(after) + self.missing_log())?;
         }
