@@ -62,8 +62,8 @@ impl Queues {
     /// Keys hash to 16 *sections*, and each has a sixteenth of the limit. A section refuses senders once it has reached that,
     /// and handlers of messages at twice the size. A message counts with its key, the shape of its type and 56 bytes.
     ///
-    /// If one or a few keys have filled a section, its other keys get another sixteenth. Delayed messages have a limit of the
-    /// same size.
+    /// If one or a few keys have filled a section, up to twice its size does not count for the other keys. Delayed messages
+    /// have a limit of the same size.
     ///
     /// # Errors
     /// [`QueueError`] if a host cannot store the setting.

@@ -3,9 +3,9 @@
 //! Each change of the stored state is first a [`Draft`]. It takes effect with [`Section::commit`], after its save, so a
 //! refused save leaves no trace. One draft exists at a time, while workers continue to change the [`Window`]s.
 
-mod census;
 mod delayed;
 mod draft;
+mod heavy_keys;
 mod ids;
 mod space;
 #[cfg(test)]
@@ -15,8 +15,8 @@ mod window;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use self::census::Census;
 pub(super) use self::draft::{Draft, MAX_OBSOLETE};
+use self::heavy_keys::Unsampled;
 pub(super) use self::ids::Ids;
 pub(super) use self::window::{CallId, Departure, Presence, Terms, Window};
 use super::item::Item;
@@ -37,7 +37,7 @@ pub(super) struct Section {
     stored_annex: Option<(String, Annex)>,
     /// No delayed message is due before this time.
     next_due: Option<Millis>,
-    census: Option<Census>,
+    unsampled: Unsampled,
     /// By the name of the consumer.
     pub(super) windows: BTreeMap<String, Window>,
 }
@@ -58,7 +58,7 @@ impl Section {
         let end = state.log.positions.end;
         let windows = state.consumers.iter().map(|(name, it)| (name.clone(), Window::resume(it, &runs, end))).collect();
         let next_due = (state.saves > 0).then_some(0);
-        Self { key, state, ids, annex, stored_annex, next_due, census: None, windows }
+        Self { key, state, ids, annex, stored_annex, next_due, unsampled: Unsampled::default(), windows }
     }
 
     pub(super) fn state(&self) -> &State {
@@ -130,10 +130,12 @@ impl Section {
             let is_duplicate = options.receipt.is_some_and(|id| !self.ids.contains(id) && !draft.ids.contains(&id));
             return Ok(Appended { needs_save: !unknown.is_empty(), is_duplicate });
         }
-        if !self.has_space(&draft.state, items, source) {
+        let delayed = unknown.iter().filter(|(_, delay)| *delay > 0).count();
+        let has_space = draft.has_space(items, source) || delayed == unknown.len() && draft.has_space_later();
+        if !has_space {
             return Err(Failure::Full { slowest: draft.state.slowest_consumer() });
         }
-        if unknown.iter().any(|(_, delay)| *delay > 0) && !draft.has_space_for_delayed() {
+        if delayed > 0 && !draft.has_space_for_delayed(items) {
             return Err(Failure::TooManyDelayed);
         }
         let first_page = draft.state.ids.next_page();
@@ -177,6 +179,7 @@ impl Section {
 
     /// Applies a draft that is saved, or that needs no save. `annex_name` is present if the save had the annex.
     pub(super) fn commit(&mut self, draft: Draft, annex_name: Option<String>, now: Millis) {
+        self.unsampled = draft.unsampled;
         let Draft { mut state, mut annex, next_due, chunks, ids, id_pages, checkpoints, needs_save, .. } = draft;
         if let Some(name) = annex_name {
             let replaced = self.stored_annex.replace((name, annex.clone()));

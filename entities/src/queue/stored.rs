@@ -251,6 +251,19 @@ pub(super) struct Annex {
     pub(super) merged_below: Position,
     /// The last removed consumers, with the times of their removal.
     pub(super) removed: Vec<(String, Millis)>,
+    pub(super) samples: Vec<Sample>,
+    pub(super) delayed_samples: Vec<Sample>,
+}
+
+/// A message that stands for the bytes before it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Sample {
+    /// Its position, or the time at which it is due.
+    pub(super) at: u64,
+    /// A hash of its key.
+    pub(super) key: u32,
+    pub(super) size: u64,
+    pub(super) is_dead: bool,
 }
 
 /// The jobs of one consumer.

@@ -51,10 +51,10 @@ impl Obstacle {
     /// Returns `None` if the error concerns the whole lane.
     pub(super) fn of(error: &QueueError) -> Option<Self> {
         match error {
-            QueueError::Full { .. } | QueueError::TooManyDelayed(_) => Some(Self::Full),
-            QueueError::Call(CallError::NotSent(SendError::TooLarge { .. })) | QueueError::Unsupported => {
-                Some(Self::Lasting)
-            }
+            QueueError::Full { .. } => Some(Self::Full),
+            QueueError::Call(CallError::NotSent(SendError::TooLarge { .. }))
+            | QueueError::Unsupported
+            | QueueError::TooManyDelayed(_) => Some(Self::Lasting),
             QueueError::Call(CallError::NotSent(_)) => None,
             QueueError::Call(error) if error.is_permanent() => Some(Self::Lasting),
             _ => None,
@@ -91,7 +91,7 @@ impl Obstacles {
 
     /// Returns false if too many keys are blocked.
     pub(super) fn add(&mut self, obstacle: Obstacle, message: RefusedMessage) -> bool {
-        let max = if matches!(message.error, QueueError::Full { .. }) { MAX_FULL } else { MAX_BLOCKED };
+        let max = if obstacle == Obstacle::Full { MAX_FULL } else { MAX_BLOCKED };
         let blocked = &mut self.0[obstacle as usize];
         let fits = blocked.len() < max || message.key.is_none();
         if fits {

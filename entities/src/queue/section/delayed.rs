@@ -9,11 +9,6 @@ use crate::queue::stored::{Amount, ConsumerId, Delayed, MAX_DELAY, Millis};
 const RECORD_OVERHEAD: usize = 320;
 
 impl Draft {
-    /// Delayed messages have a limit of their own, so that they take no space from the others.
-    pub(super) fn has_space_for_delayed(&self) -> bool {
-        self.annex.delayed.size < self.state.limit()
-    }
-
     pub(super) fn add_delayed(&mut self, item: Item, delay: Millis, now: Millis) {
         // The clock rounds down.
         let due = now + delay.min(MAX_DELAY) + 1;
@@ -23,12 +18,14 @@ impl Draft {
 
     fn store_delayed(&mut self, message: Delayed) {
         self.next_due = Some(self.next_due.map_or(message.due, |due| due.min(message.due)));
+        self.sample_delayed(&message.item, message.due);
         self.annex.delayed.add(message.item.size());
         self.on_added(message.item.size() + RECORD_OVERHEAD);
         self.delayed.push(message);
     }
 
     fn remove_delayed(&mut self, message: &Delayed) {
+        self.remove_delayed_sample(&message.item, message.due);
         // The annex may be outdated.
         let Amount { len, size } = self.annex.delayed;
         self.annex.delayed =
@@ -44,6 +41,7 @@ impl Draft {
         self.next_due = due;
         if due.is_none() {
             self.annex.delayed = Amount::default();
+            self.annex.delayed_samples.clear();
         }
     }
 

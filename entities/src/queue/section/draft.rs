@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::Section;
+use super::heavy_keys::Unsampled;
 use super::window::Checkpoint;
 use crate::queue::item::{Item, Items, MessageId, PAGE_LEN};
 use crate::queue::name::SectionKey;
@@ -31,6 +32,7 @@ pub(in crate::queue) struct Draft {
     pub(super) key: SectionKey,
     pub(in crate::queue) state: State,
     pub(super) annex: Annex,
+    pub(super) unsampled: Unsampled,
     pub(in crate::queue) next_due: Option<Millis>,
     pub(in crate::queue) needs_save: bool,
     pub(super) chunks: Vec<Chunk>,
@@ -51,6 +53,7 @@ impl Draft {
             key: section.key.clone(),
             state: State { time: now, ..section.state.clone() },
             annex: section.annex.clone(),
+            unsampled: section.unsampled,
             next_due: section.next_due,
             needs_save: false,
             chunks: Vec::new(),
@@ -78,6 +81,7 @@ impl Draft {
     }
 
     pub(super) fn add_message(&mut self, item: Item, only_for: Option<ConsumerId>) {
+        self.sample_message(&item);
         let State { log, consumers, unclaimed, time, .. } = &mut self.state;
         let size = item.size();
         let is_open = |chunk: &Chunk| chunk.only_for == only_for && chunk.items.0.len() < PAGE_LEN;
@@ -111,6 +115,7 @@ impl Draft {
         let record = Series::Dead(progress.id).record(&self.key, letter.position, letter);
         self.on_added(record.encoded_size());
         self.dead_letters.push(record);
+        self.set_sample_dead(letter.position, true);
     }
 
     pub(super) fn on_added(&mut self, size: usize) {
@@ -124,6 +129,7 @@ impl Draft {
         let name = Series::Dead(progress.id).name(&self.key, letter.position);
         self.on_added(name.len());
         self.state.obsolete.push(name);
+        self.set_sample_dead(letter.position, false);
     }
 
     pub(in crate::queue) fn retry_dead_letter(&mut self, consumer: &str, letter: Dead) {

@@ -22,7 +22,7 @@ const SWEEP_DELAY: Millis = 1000;
 
 impl Source {
     /// Returns the multiple of the limits that applies.
-    fn factor(self) -> u64 {
+    pub(super) fn factor(self) -> u64 {
         if matches!(self, Self::Handler) { 2 } else { 1 }
     }
 }
@@ -43,15 +43,16 @@ impl State {
         self.max_size.div_ceil(SECTIONS.into())
     }
 
-    pub(super) fn largest_backlog(&self) -> u64 {
+    fn largest_backlog(&self) -> u64 {
         self.consumers.values().map(|progress| progress.backlog.size).max().unwrap_or(self.unclaimed.size)
     }
 
-    pub(super) fn positions_of_largest_backlog(&self) -> Vec<Range<Position>> {
-        let largest = self.consumers.values().max_by_key(|progress| progress.backlog.size);
-        let mut positions = largest.map(|progress| progress.unfinished.clone()).unwrap_or_default();
-        positions.push(largest.map_or(self.unclaimed.first, |progress| progress.cursor)..self.log.positions.end);
-        positions
+    pub(super) fn is_unfinished(&self, position: Position) -> bool {
+        position >= self.lowest_cursor() || self.needs(&(position..position + 1))
+    }
+
+    fn lowest_cursor(&self) -> Position {
+        self.consumers.values().map(|progress| progress.cursor).min().unwrap_or(self.unclaimed.first)
     }
 
     /// Returns the size that counts towards the limit.
@@ -70,11 +71,8 @@ impl State {
         self.is_full_for(source) || self.consumers.values().any(|progress| progress.unfinished.len() >= MANY_RANGES)
     }
 
-    /// Returns whether other keys have space. Together with the heavy ones, they get one more limit.
-    pub(super) fn has_space_beside(&self, heavy_size: u64, source: Source) -> bool {
-        let others = self.used().saturating_sub(heavy_size);
-        let has_size = others / source.factor() < self.limit() && self.used() / (source.factor() + 1) < self.limit();
-        has_size && self.log.pinned.len() < 2 * MAX_PINNED
+    pub(super) fn can_pin(&self) -> bool {
+        self.log.pinned.len() < 2 * MAX_PINNED
     }
 
     pub(super) fn slowest_consumer(&self) -> Option<String> {
@@ -91,9 +89,8 @@ impl State {
     }
 
     fn can_sweep(&self) -> bool {
-        let cursor = self.consumers.values().map(|progress| progress.cursor).min().unwrap_or(self.unclaimed.first);
-        let is_passed = cursor > self.log.positions.start;
-        is_passed && self.finished() > 0 && self.log.pinned.len() < 2 * MAX_PINNED && self.obsolete.len() < MAX_OBSOLETE
+        let is_passed = self.lowest_cursor() > self.log.positions.start;
+        is_passed && self.finished() > 0 && self.can_pin() && self.obsolete.len() < MAX_OBSOLETE
     }
 
     /// Returns the time of the next sweep. `store_full_at` is the last time at which the store had no space.

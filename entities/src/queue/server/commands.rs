@@ -17,8 +17,8 @@ impl Task {
     /// Leaves the draft unchanged if it fails.
     pub(super) async fn apply(&self, command: &Command, draft: &mut Draft) -> Result<Applied, Failure> {
         match command {
-            Command::Append { items, source } => return self.append(items, *source, &Options::default(), draft).await,
-            Command::AppendWith { items, source, options } => return self.append(items, *source, options, draft).await,
+            Command::Append { items, source } => return self.append(items, *source, &Options::default(), draft),
+            Command::AppendWith { items, source, options } => return self.append(items, *source, options, draft),
             Command::Discard(discard) => return self.discard(discard, draft).await,
             Command::Release(hold) => {
                 draft.state.ids.release(*hold);
@@ -48,17 +48,10 @@ impl Task {
         Ok(Applied::AfterSave(Reply::Done))
     }
 
-    async fn append(
-        &self,
-        items: &Items,
-        source: Source,
-        options: &Options,
-        draft: &mut Draft,
-    ) -> Result<Applied, Failure> {
+    fn append(&self, items: &Items, source: Source, options: &Options, draft: &mut Draft) -> Result<Applied, Failure> {
         if let Some(damage) = self.shared.damage() {
             return Err(Failure::Store(damage));
         }
-        self.take_census(&draft.state).await.map_err(Failure::of_store)?;
         let appended = self.with(|section, now| section.append(draft, &items.0, source, options, now))?;
         let reply = if appended.is_duplicate { Reply::Duplicate } else { Reply::Done };
         Ok(if appended.needs_save { Applied::AfterSave(reply) } else { Applied::Now(reply) })

@@ -3,8 +3,6 @@
 use std::collections::BTreeSet;
 use std::ops::Range;
 
-use futures_util::future::try_join_all;
-
 use super::task::Task;
 use crate::error::StoreError;
 use crate::queue::TARGET;
@@ -12,9 +10,6 @@ use crate::queue::item::{PAGE_LEN, PAGE_SIZE};
 use crate::queue::section::{Ids, Section};
 use crate::queue::stored::{Annex, Chunk, ConsumerId, Dead, Delayed, Millis, Position, Series, State, unseal};
 use crate::store::{Record, RecordScan};
-
-/// Number of the samples of a census that are read at once.
-const CONCURRENT_SAMPLES: usize = 8;
 
 impl Task {
     pub(super) async fn load(&mut self) -> Result<(), StoreError> {
@@ -100,21 +95,6 @@ impl Task {
             )));
         }
         Ok(chunks)
-    }
-
-    /// Finds the heavy keys, if the draft with this state is short of space.
-    pub(super) async fn take_census(&self, state: &State) -> Result<(), StoreError> {
-        let Some(positions) = self.with(|section, _| section.wanted_samples(state)) else { return Ok(()) };
-        let mut samples = Vec::new();
-        for positions in Vec::from_iter(positions).chunks(CONCURRENT_SAMPLES) {
-            let reads: Vec<_> = positions.iter().map(|position| self.read_few_chunks(*position, 1)).collect();
-            for (position, chunks) in positions.iter().zip(try_join_all(reads).await?) {
-                let item = &chunks[0].items.0[(position - chunks[0].first) as usize];
-                samples.push((item.key.clone(), item.size()));
-            }
-        }
-        self.with(|section, now| section.on_samples(samples, now));
-        Ok(())
     }
 
     /// Returns the first delayed messages that a state has from a name on, and before a time. It reads at least `limit` records.

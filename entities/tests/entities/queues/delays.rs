@@ -112,3 +112,14 @@ async fn delayed_messages_have_a_limit_of_their_own() {
     assert_eq!(Inbox::of(&queues.consumer(FILES, "a")).rest().await.len(), 6);
     send(10).await.unwrap();
 }
+
+#[tokio::test(start_paused = true)]
+async fn short_delays_fill_a_backlog_only_to_twice_its_limit() {
+    let (_cluster, _host, queues) = start().await;
+    queues.set_max_size(FILES, 16 * 50_000).await.unwrap();
+    for number in 0..=10 {
+        let sent = queues.send(FILES, "k", &Bytes::from(vec![0; 10_000])).delay(millis(1)).await;
+        assert_eq!(matches!(sent, Err(QueueError::Full { .. })), number == 10);
+        sleep(millis(5)).await;
+    }
+}

@@ -101,6 +101,41 @@ async fn other_keys_get_space_beyond_a_key_that_has_filled_its_section() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn heavy_key_is_found_however_it_has_filled_its_section() {
+    for way in ["among small messages", "from a handler", "with dead letters", "with delays"] {
+        let (cluster, host, queues) = start().await;
+        queues.set_max_size(FILES, 16 * 500_000).await.unwrap();
+        let delay = secs(if way == "with delays" { 3600 } else { 0 });
+        let sender = queues.clone();
+        let fill = async move || {
+            while sender.send(FILES, "k", &vec![0; 30_000].into()).delay(delay).await.is_ok() {}
+            DONE
+        };
+        match way {
+            "among small messages" => {
+                send_all(neighbours("k").take(1000).map(|key| queues.send(FILES, key, &Bytes::new()))).await
+            }
+            "with dead letters" => {
+                _ = tokio::spawn(queues.consumer(FILES, "a").attempts(1).run(async |_| Err("planned")))
+            }
+            "from a handler" => {
+                let fill = fill.clone();
+                send_numbers(&queues, 1).await;
+                tokio::spawn(queues.consumer(NUMBERS, "a").run(async move |_| fill().await));
+                drained(&queues.consumer(NUMBERS, "a")).await;
+            }
+            _ => {}
+        }
+        fill().await.unwrap();
+        host.node.shutdown().await;
+        let _host = Member::host(&cluster, 2).await;
+        for key in neighbours("k").take(10) {
+            assert_eq!(queues.send(FILES, key, &vec![0; 30_000].into()).delay(delay).await, Ok(()), "{way}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn outbox_passes_a_key_that_has_filled_its_section() {
     let (cluster, _host, queues) = start().await;
     queues.set_max_size(NUMBERS, 16 * 5000).await.unwrap();
