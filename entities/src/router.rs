@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use distribute::__companion::{round_trip, silence};
+use distribute::__companion::{has_ended, round_trip, silence};
 use distribute::error::{CallError, ConnectError, SendError};
 use distribute::membership::Membership;
 use distribute::node::WeakNode;
@@ -296,6 +296,12 @@ impl Router {
     pub(crate) fn hosts(&self) -> Vec<NodeId> {
         let entries = self.node.upgrade().map(|node| node.groups().entries(self.group.clone())).unwrap_or_default();
         entries.iter().map(|entry| entry.mailbox.node().clone()).collect()
+    }
+
+    /// Returns whether the processes of all hosts in the last table are known to have ended.
+    pub(crate) fn have_hosts_ended(&self, node: &Node) -> bool {
+        let known = self.known.borrow().routes.clone();
+        known.is_some_and(|(routes, _)| routes.table.hosts.iter().all(|host| has_ended(node, &host.node)))
     }
 
     fn next_of(&self, hosts: &[NodeId]) -> Option<NodeId> {

@@ -61,6 +61,10 @@ impl Requests {
         self.0.hosts()
     }
 
+    pub(super) fn have_hosts_ended(&self, node: &Node) -> bool {
+        self.0.have_hosts_ended(node)
+    }
+
     pub(super) fn max_message_size(&self) -> u64 {
         self.node().upgrade().map_or(0, |node| node.config().max_message_size as u64)
     }

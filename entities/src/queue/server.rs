@@ -70,7 +70,7 @@ pub(super) struct Server {
     /// Asks the unused sections to end.
     host_full: watch::Sender<()>,
     host_full_rate: WarningLimit,
-    /// Whether the host reaches neither its store nor all other hosts.
+    /// Whether the host reaches neither its store nor most hosts.
     is_cut_off: AtomicBool,
 }
 

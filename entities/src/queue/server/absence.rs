@@ -68,7 +68,7 @@ impl Server {
     pub(super) async fn watch_other_hosts(&self, host: &Shards) {
         loop {
             let until_doubt = host.lease().saturating_sub(host.lease_duration() / 2);
-            let is_cut_off = until_doubt.is_zero() && !reaches_all_hosts(host).await;
+            let is_cut_off = until_doubt.is_zero() && !reaches_most_hosts(host).await;
             self.is_cut_off.store(is_cut_off, Ordering::Relaxed);
             sleep(if until_doubt.is_zero() { RESPONSE_TIME / 2 } else { until_doubt }).await;
         }
@@ -93,7 +93,7 @@ fn response_time(node: &Node, host: &NodeId) -> Duration {
     RESPONSE_TIME + STEP_ROUND_TRIPS * round_trip(node, host)
 }
 
-async fn reaches_all_hosts(host: &Shards) -> bool {
+async fn reaches_most_hosts(host: &Shards) -> bool {
     let Some(node) = host.node.upgrade() else { return true };
     let mut pings = Vec::new();
     for other in host.stats().hosts.into_iter().map(|listed| listed.node).filter(|other| !has_ended(&node, other)) {
@@ -102,7 +102,8 @@ async fn reaches_all_hosts(host: &Shards) -> bool {
             .push(async move { ping.await.is_ok() || host.node.upgrade().is_none_or(|node| has_ended(&node, &other)) });
     }
     drop(node);
-    !join_all(pings).await.contains(&false)
+    let results = join_all(pings).await;
+    2 * results.iter().filter(|is_reached| !**is_reached).count() < results.len().max(1)
 }
 
 /// Returns `None` unless the section has a working owner.

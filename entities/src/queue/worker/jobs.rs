@@ -87,6 +87,7 @@ struct Ended {
     run: Run,
     id: MessageId,
     outcome: Outcome,
+    at: Instant,
     /// The last heartbeat before it.
     heartbeat: u64,
 }
@@ -185,7 +186,7 @@ impl<'a> Jobs<'a> {
 
     fn end(&mut self, position: Position, outcome: Outcome) -> Option<AbortHandle> {
         let Running { run, id, handler, .. } = self.running.remove(&position)?;
-        self.ended.insert(position, Ended { run, id, outcome, heartbeat: self.heartbeat });
+        self.ended.insert(position, Ended { run, id, outcome, at: Instant::now(), heartbeat: self.heartbeat });
         Some(handler)
     }
 
@@ -289,9 +290,13 @@ impl<'a> Jobs<'a> {
         for &Running { run, id, started, .. } in self.running.values() {
             claims.push(Claim { run, id, age: millis(started.elapsed()), is_dropped: false });
         }
-        for Ended { run, id, outcome, .. } in self.ended.values() {
+        for Ended { run, id, outcome, at, .. } in self.ended.values() {
             claims.push(Claim { run: *run, id: *id, age: 0, is_dropped: matches!(outcome, Outcome::Dropped) });
-            outcomes.push((run.position, outcome.clone()));
+            let outcome = match outcome {
+                Outcome::Postponed(delay) => Outcome::Postponed(delay.saturating_sub(millis(at.elapsed()))),
+                outcome => outcome.clone(),
+            };
+            outcomes.push((run.position, outcome));
         }
         let Worker { id, node, .. } = self.worker;
         let min_grace = millis(self.min_grace);

@@ -4,6 +4,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use distribute::__companion::has_ended;
 use distribute::NodeId;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
@@ -106,8 +107,11 @@ impl Task<'_> {
     /// The first turn is that of the last host, which knows why it has ended the call.
     fn report(&self, turn: usize) -> Option<BoxFuture<'static, Option<Answered>>> {
         let hosts = self.worker.consumer.requests.hosts();
+        if hosts.is_empty() {
+            return self.confirm_vacancy(turn);
+        }
         let first = hosts.iter().position(|host| Some(host) == self.last_host.as_ref()).unwrap_or(0);
-        let host = &hosts[(first + turn).checked_rem(hosts.len())?];
+        let host = &hosts[(first + turn) % hosts.len()];
         let (announcement, outcomes) = self.jobs.announce();
         let (mut outcomes, mut failed): (Vec<_>, Vec<_>) =
             outcomes.into_iter().partition(|(_, outcome)| matches!(outcome, Outcome::Done));
@@ -125,6 +129,18 @@ impl Task<'_> {
         let sent_at = Instant::now();
         let call = self.worker.node()?.call(host, REPORT, report).timeout(self.jobs.min_grace).into_future();
         Some(Box::pin(async move { Some(Answered { sent_at, failures, verdict: call.await.ok()? }) }))
+    }
+
+    /// After the end of all hosts, any member would tell this node of the next one. Its response then counts as a verdict.
+    fn confirm_vacancy(&self, turn: usize) -> Option<BoxFuture<'static, Option<Answered>>> {
+        let node = self.worker.node().filter(|node| self.worker.consumer.requests.have_hosts_ended(node))?;
+        let mut others = node.membership().members();
+        others.retain(|member| member.id != self.worker.node && !has_ended(&node, &member.id));
+        let live = Vec::from_iter(others.iter().filter(|member| member.state.is_live()));
+        let witness = if others.is_empty() { node.name() } else { live[turn.checked_rem(live.len())?].id.name() };
+        let ping = node.ping(witness).timeout(self.jobs.min_grace).into_future();
+        let answered = Answered { sent_at: Instant::now(), failures: Vec::new(), verdict: Verdict::Vacant };
+        Some(Box::pin(async move { ping.await.ok().map(|_| answered) }))
     }
 
     fn on_verdict(&mut self, answered: Option<Answered>) {

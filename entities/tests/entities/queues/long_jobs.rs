@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use distribute_entities::store::{Fault, export, import};
-use distribute_entities::{MemoryStore, Queues, queue};
+use distribute_entities::{JobError, MemoryStore, Queues, queue};
 use kit::{ip, millis, secs};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
@@ -91,6 +91,46 @@ async fn pause_of_the_store_repeats_no_job() {
         }
         assert_eq!(farm.starts().await, 16, "oracle: {hosts} hosts, pause of {pause} s, jobs of {job_time} s");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn host_that_fails_together_with_the_store_repeats_no_job() {
+    let mut farm = Farm::start(3, secs(40)).await;
+    farm.hosts.remove(0).crash(&farm.cluster);
+    let end = Instant::now() + secs(30);
+    for host in &farm.hosts {
+        host.store.set_faults(move |_| Some(Fault::Delay(end - Instant::now())));
+    }
+    assert_eq!(farm.starts().await, 16);
+}
+
+#[tokio::test(start_paused = true)]
+async fn jobs_wait_for_the_only_host_unless_their_worker_is_cut_off() {
+    for (is_offline, starts) in [(false, 16), (true, 32)] {
+        let mut farm = Farm::start(1, secs(100)).await;
+        farm.hosts.remove(0).node.shutdown().await;
+        sleep(secs(20)).await;
+        farm.set_offline(WORKER, is_offline);
+        farm.hosts.push(Member::host(&farm.cluster, 1).await);
+        assert_eq!(farm.starts().await, starts);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn later_run_that_a_job_asks_for_keeps_its_time_through_a_gap() {
+    let (cluster, _host, queues) = start().await;
+    let worker = Member::start(&cluster, WORKER).await;
+    let (sender, mut starts) = mpsc::unbounded_channel();
+    tokio::spawn(worker.queues.consumer(NUMBERS, "a").run(async move |_| {
+        sender.send(Instant::now())?;
+        Err(JobError::retry_after(MINUTE))
+    }));
+    send_numbers(&queues, 1).await;
+    let first = starts.recv().await.unwrap();
+    cluster.network.block_udp(ip(WORKER), true);
+    sleep(secs(30)).await;
+    cluster.network.block_udp(ip(WORKER), false);
+    assert_eq!((starts.recv().await.unwrap() - first).as_secs(), 60);
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,9 +1,12 @@
 //! The exchange between a window and its connected workers. A worker takes messages only when it can start them, so none waits
 //! behind a slow handler while another worker is idle.
 
+use super::places::MAX_BACKOFF;
 use super::{Place, Schedule, Window};
 use crate::queue::item::Items;
-use crate::queue::protocol::work::{Announcement, FromWorker, MAX_OFFER, Offer, Outcome, Run, ToWorker};
+use crate::queue::protocol::work::{
+    Announcement, CRASHES_OF_SUSPECT, FromWorker, MAX_OFFER, Offer, Outcome, Run, ToWorker,
+};
 use crate::queue::stored::{Millis, Note, Position, WorkerId};
 
 /// Identifies one call of a worker. Later calls have higher numbers.
@@ -152,7 +155,9 @@ impl Window {
         let suitable = self.calls.iter_mut().filter(|(id, _)| !entry.unsuitable.contains(id));
         let Some((_, next)) = suitable.min_by_key(|(id, _)| **id <= entry.last_call) else { return false };
         next.reserved(note.is_suspect()).messages.insert((since, position));
-        self.reservations.insert((now + note.backoff(), position));
+        // A worker empties itself for such a suspect, which not all of them must do at once.
+        let time = if note.crashes >= CRASHES_OF_SUSPECT + 2 { MAX_BACKOFF } else { note.backoff() };
+        self.reservations.insert((now + time, position));
         true
     }
 

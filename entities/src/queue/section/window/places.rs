@@ -9,7 +9,7 @@ use crate::queue::stored::{MAX_DELAY, Millis, Note, Position, WorkerId};
 
 /// Bounds of the delay after an attempt.
 const MIN_BACKOFF: Millis = 1000;
-const MAX_BACKOFF: Millis = 300_000;
+pub(super) const MAX_BACKOFF: Millis = 300_000;
 
 /// Time after which a message that no worker can decode is dead.
 const MAX_UNDECODABLE_TIME: Millis = 24 * 3600 * 1000;
