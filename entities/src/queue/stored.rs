@@ -29,6 +29,7 @@ use sha2::{Digest as _, Sha256};
 use super::item::{Item, Items, MessageId};
 use super::name::SectionKey;
 use crate::error::{StoreError, explain};
+use crate::key::Key;
 use crate::store::{Digest, Record, RecordScan};
 
 /// Number of a message within its section, from 1.
@@ -274,6 +275,8 @@ pub(super) struct Runs {
     pub(super) repeated: u64,
     /// The workers for which the next host waits.
     pub(super) holders: Vec<StoredHolder>,
+    /// Keys whose messages below a position are cancelled, although the state still has them.
+    pub(super) cancelled_below: BTreeMap<Key, Position>,
 }
 
 /// Identifies a worker in all its calls.
@@ -287,6 +290,8 @@ pub(super) struct StoredHolder {
     pub(super) min_grace: Millis,
     /// Its long runs, with their starts.
     pub(super) marks: Vec<(Position, Millis)>,
+    /// Its cancelled runs, with their starts and the keys that wait for them.
+    pub(super) cancelled: Vec<(Position, Millis, Key)>,
 }
 
 /// A message that gets its position at a later time.

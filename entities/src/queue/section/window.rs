@@ -69,6 +69,8 @@ pub(in crate::queue) struct Window {
     dying: Vec<Position>,
     /// The discarded messages without an entry that are not saved yet.
     discarded: Amount,
+    /// Keys whose unread messages below a position are discarded when they are read.
+    cancelled_below: BTreeMap<Key, Position>,
     last_failure: Option<(Millis, Position)>,
 
     calls: BTreeMap<CallId, Call>,

@@ -79,9 +79,25 @@ async fn cancel_discards_the_messages_of_one_key_wherever_they_are() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn keys_that_take_turns_in_a_large_backlog_are_cancelled_completely() {
+    let (cluster, host, queues) = start().await;
+    let consumer = queues.consumer(NUMBERS, "a");
+    consumer.create().await.unwrap();
+    let keys = Vec::from_iter(neighbours("k").take(2));
+    send_all(keys.iter().cycle().take(24_000).map(|key| queues.send(NUMBERS, key, &0))).await;
+    assert_eq!([consumer.cancel(&keys[0]).await, consumer.cancel(&keys[0]).await], [Ok(12_000), Ok(0)]);
+    queues.send(NUMBERS, &keys[0], &1).await.unwrap();
+    host.crash(&cluster);
+    let _host = Member::host(&cluster, 2).await;
+    assert_eq!(consumer.cancel(&keys[1]).await, Ok(12_000));
+    assert_eq!(Inbox::of(&consumer).rest().await, [1]);
+    drained(&consumer).await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn cancelled_job_is_dropped_before_its_key_continues() {
-    for (is_offline, limit) in [(false, 1), (true, 30)] {
-        let (cluster, _host, queues) = start().await;
+    for (is_offline, moves, limit) in [(false, false, 1), (true, false, 30), (true, true, 30)] {
+        let (cluster, host, queues) = start().await;
         let consumer = queues.consumer(NUMBERS, "a");
         let worker = Member::start(&cluster, 9).await;
         let runs = Runs::default();
@@ -92,6 +108,12 @@ async fn cancelled_job_is_dropped_before_its_key_continues() {
         cluster.network.block_udp(ip(9), is_offline);
         assert_eq!(consumer.cancel("k").await, Ok(1));
         queues.send(NUMBERS, "k", &1).await.unwrap();
+        let _next = if moves {
+            host.node.shutdown().await;
+            Member::host(&cluster, 2).await
+        } else {
+            host
+        };
         within(secs(limit), runs.started(2)).await;
         runs.assert_no_overlap();
     }

@@ -5,7 +5,11 @@ use super::{Place, Positions, Window};
 use crate::key::Key;
 use crate::queue::stored::{Amount, Chunk, Position};
 
-/// The unfinished messages have too many gaps for a save.
+/// Number of gaps from which cancelled messages stay in the backlog until they are read, and the number of such keys.
+const MAX_GAPS: usize = MANY_RANGES / 4;
+const MAX_CANCELLED_KEYS: usize = 256;
+
+/// The backlog has too many cancelled messages between others for a save.
 #[derive(Debug)]
 pub(in crate::queue) struct TooManyGaps;
 
@@ -19,6 +23,7 @@ impl Window {
         self.discarded.add_all(backlog);
         self.unread = Positions::default();
         self.cursor = end;
+        self.cancelled_below.clear();
         self.on_discarded();
         count + backlog.len
     }
@@ -42,14 +47,19 @@ impl Window {
         let mut found = Vec::new();
         for chunk in chunks.iter().filter(|chunk| self.receives(chunk)) {
             for (position, item) in chunk.positions().zip(&chunk.items.0) {
-                if item.key == *key && self.unread_from(position) == position {
+                if item.key == *key && self.unread_from(position) == position && !self.is_cancelled(key, position) {
                     found.push((position, item.size(), chunk.positions().end));
                 }
             }
         }
         let Some(&(_, _, end)) = found.last() else { return Ok(0) };
-        if self.unread.ranges().len() >= MANY_RANGES {
-            return Err(TooManyGaps);
+        if self.unread.ranges().len() >= MAX_GAPS {
+            if self.cancelled_below.len() >= MAX_CANCELLED_KEYS && !self.cancelled_below.contains_key(key) {
+                return Err(TooManyGaps);
+            }
+            self.cancelled_below.insert(key.clone(), end);
+            self.changes += 1;
+            return Ok(found.len() as u64);
         }
         if self.cursor < end {
             self.unread.insert(self.cursor..end);
@@ -61,6 +71,18 @@ impl Window {
         }
         self.on_discarded();
         Ok(found.len() as u64)
+    }
+
+    pub(super) fn is_cancelled(&self, key: &Key, position: Position) -> bool {
+        self.cancelled_below.get(key).is_some_and(|end| position < *end)
+    }
+
+    /// Discards a [cancelled](Self::is_cancelled) message that was just read.
+    pub(super) fn discard_read(&mut self, position: Position, size: usize) {
+        self.discarded.add(size);
+        self.notes.remove(&position);
+        self.refuse_claim(position);
+        self.changes += 1;
     }
 
     fn discard_line(&mut self, key: &Key) -> u64 {

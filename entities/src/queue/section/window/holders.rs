@@ -99,13 +99,18 @@ impl Holder {
 impl Window {
     pub(super) fn resume_runs(&mut self, runs: &Runs) {
         self.repeated_runs = runs.repeated;
-        for StoredHolder { id, node, min_grace, marks } in &runs.holders {
+        self.cancelled_below.clone_from(&runs.cancelled_below);
+        for StoredHolder { id, node, min_grace, marks, cancelled } in &runs.holders {
             let mut holder = Holder { node: Some(node.clone()), min_grace: *min_grace, ..Holder::default() };
             for &(position, started) in marks {
                 if self.is_unloaded(position) {
                     holder.jobs.insert(position, Job { started, has_mark: true });
                     self.claimed.insert(position, Claimed { worker: *id, id: None, outcome: None });
                 }
+            }
+            for (position, started, key) in cancelled.iter().cloned() {
+                self.busy_keys.insert(key.clone());
+                holder.revoked.insert(position, Revoked { started: Some(started), key: Some(key) });
             }
             self.holders.insert(*id, holder);
             self.inherited.awaited.insert(*id);
@@ -119,10 +124,16 @@ impl Window {
             let Some(node) = holder.node.clone() else { continue };
             let marked = holder.jobs.iter().filter(|(_, job)| job.has_mark);
             let marks = marked.map(|(position, job)| (*position, job.started)).collect();
-            holders.push(StoredHolder { id: *id, node, min_grace: holder.min_grace, marks });
+            let cancelled = holder
+                .revoked
+                .iter()
+                .filter_map(|(position, it)| Some((*position, it.started?, it.key.clone()?)))
+                .collect();
+            holders.push(StoredHolder { id: *id, node, min_grace: holder.min_grace, marks, cancelled });
         }
-        let is_needed = !holders.is_empty() || self.repeated_runs > 0;
-        is_needed.then_some(Runs { consumer: self.consumer, repeated: self.repeated_runs, holders })
+        let cancelled_below = self.cancelled_below.clone();
+        let is_needed = !holders.is_empty() || !cancelled_below.is_empty() || self.repeated_runs > 0;
+        is_needed.then_some(Runs { consumer: self.consumer, repeated: self.repeated_runs, holders, cancelled_below })
     }
 
     pub(in crate::queue) fn running(&self) -> usize {
@@ -320,6 +331,7 @@ impl Window {
     fn on_revoked_ended(&mut self, revoked: Revoked, now: Millis) {
         if let Some(key) = revoked.key {
             self.busy_keys.remove(&key);
+            self.changes += 1;
             self.continue_key(&key, now);
         }
     }

@@ -124,6 +124,8 @@ impl Window {
                 }
                 if !self.receives(chunk) {
                     self.refuse_claim(position);
+                } else if self.is_cancelled(&item.key, position) {
+                    self.discard_read(position, item.size());
                 } else if self.lines.get(&item.key).is_none_or(|line| line.skipped.is_none() && self.has_room_in(line))
                 {
                     self.insert(position, item.clone(), chunk.time, now);
@@ -132,6 +134,8 @@ impl Window {
                 }
             }
         }
+        let next = self.next_unread();
+        self.cancelled_below.retain(|_, end| next < *end);
     }
 
     /// Takes the skipped messages of these chunks for which it is time.
