@@ -202,6 +202,27 @@ fn backlog_of_one_key_hides_no_other_and_keeps_its_order() {
 }
 
 #[test]
+fn large_messages_wait_for_their_retries_in_the_store() {
+    let mut rig = Rig::new(None);
+    rig.append(
+        &Vec::from_iter(
+            (0..30).flat_map(|key| [items(&key.to_string(), 0..1, 1 << 20), items(&key.to_string(), 1..2, 0)].concat()),
+        ),
+        Source::Sender,
+    );
+    for (outcome, expected) in [(Outcome::Postponed(DAY), 30), (Outcome::Done, 60)] {
+        let mut started = Vec::new();
+        while let taken @ [_, ..] = &rig.take()[..] {
+            assert!(taken.iter().all(|position| position % 2 == 1 || started.contains(&(position - 1))));
+            taken.iter().for_each(|position| rig.finish(*position, outcome.clone()));
+            started.extend_from_slice(taken);
+        }
+        assert_eq!(started.len(), expected);
+        rig.now += DAY;
+    }
+}
+
+#[test]
 fn gaps_in_the_backlog_of_one_key_are_bounded() {
     let mut rig = Rig::new(None);
     let pair = |number: u64| [items("stuck", number..number + 1, 0), items(&number.to_string(), 0..1, 0)].concat();

@@ -75,6 +75,7 @@ impl Window {
     pub(in crate::queue) fn wanted(&self, end: Position) -> Option<Position> {
         let next = self.next_unread();
         let has_room = self.entries.len() + self.exhausted.len() < MAX_LEN
+            && self.lines.len() < MAX_LEN
             && self.size < MAX_SIZE
             && self.ranges() < MAX_RANGES
             && self.skipped_ranges < MAX_SKIPPED_RANGES;
@@ -212,6 +213,37 @@ impl Window {
         match previous {
             Some((_, last)) => self.entry(last).next = Some(position),
             None => self.place(position, now),
+        }
+    }
+
+    /// Leaves the keys whose retries are the furthest away in the store, if they take space from others. They stay in the
+    /// schedule. The oldest message stays for the statistics.
+    pub(super) fn unload_delayed(&mut self) {
+        if self.size < MAX_SIZE {
+            return;
+        }
+        let oldest = self.entries.keys().next().copied();
+        for (time, position) in self.delayed.clone().into_iter().rev() {
+            let is_loaded = self.entries.get(&position).is_some_and(|entry| entry.place == Place::Delayed(time));
+            if is_loaded && self.size > MAX_SIZE / 2 && Some(position) != oldest {
+                self.unload_line(position);
+            }
+        }
+    }
+
+    fn unload_line(&mut self, first: Position) {
+        let positions = Vec::from_iter(std::iter::successors(Some(first), |position| self.entries[position].next));
+        let line = self.lines.get_mut(&self.entries[&first].item.key).expect("each entry has a line");
+        let loaded = std::mem::take(&mut line.loaded);
+        line.ends = None;
+        let skipped = line.skipped.get_or_insert_default();
+        skipped.amount.add_all(loaded);
+        self.size -= loaded.size as usize;
+        for position in positions.into_iter().rev() {
+            self.entries.remove(&position);
+            skipped.ranges.push_front(position..position + 1);
+            self.skipped_ranges += 1;
+            self.skipped.insert(position..position + 1);
         }
     }
 

@@ -139,8 +139,14 @@ impl Window {
 
     pub(in crate::queue::section) fn handle_timeout(&mut self, now: Millis) {
         while let Some(position) = pop_due(&mut self.delayed, now) {
-            self.place(position, now);
+            match self.entries.get(&position).map(|entry| entry.place) {
+                Some(Place::Delayed(end)) if end <= now => self.place(position, now),
+                None if self.skipped.contains(position) => _ = self.exhausted.insert(position),
+                // It was unloaded, and then discarded or read again.
+                _ => {}
+            }
         }
+        self.unload_delayed();
         while let Some(position) = pop_due(&mut self.reservations, now) {
             self.share_reservation(position);
         }
