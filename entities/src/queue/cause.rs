@@ -6,7 +6,7 @@ pub(super) const UNDECODABLE: &str = "cannot decode the message";
 pub(super) const PERMANENT: &str = "failed for good";
 
 /// How the last run of a [`DeadLetter`](super::DeadLetter) has ended.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, serde::Serialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum Cause {

@@ -46,7 +46,31 @@ pub(super) fn record(node: &WeakNode, loss: Loss, queue: &str, consumer: &str, c
         Entry::Vacant(vacant) => _ = vacant.insert(0),
     }
     subject.log(node, jobs);
-    tokio::spawn(subject.log_further(node.clone(), unlogged));
+    tokio::spawn(Follower { subject, node: node.clone(), unlogged }.run());
+}
+
+/// Logs the further runs of a subject, also if its runtime stops first.
+struct Follower {
+    subject: Subject,
+    node: WeakNode,
+    unlogged: Arc<Unlogged>,
+}
+
+impl Follower {
+    async fn run(self) {
+        loop {
+            sleep(INTERVAL).await;
+            let Some(jobs @ 1..) = lock(&self.unlogged.0).insert(self.subject.clone(), 0) else { return };
+            self.subject.log(&self.node, jobs);
+        }
+    }
+}
+
+impl Drop for Follower {
+    fn drop(&mut self) {
+        let Some(jobs @ 1..) = lock(&self.unlogged.0).remove(&self.subject) else { return };
+        self.subject.log(&self.node, jobs);
+    }
 }
 
 impl Subject {
@@ -59,17 +83,6 @@ impl Subject {
         tracing::warn!(target: TARGET, queue, consumer, jobs, cause, "{message}");
         if let Some(node) = node.upgrade() {
             remember_warning(&node, message, &format!("{consumer} of {queue}"), &format!("{jobs}: {cause}"));
-        }
-    }
-
-    async fn log_further(self, node: WeakNode, unlogged: Arc<Unlogged>) {
-        loop {
-            sleep(INTERVAL).await;
-            let mut waiting = lock(&unlogged.0);
-            let Some(jobs @ 1..) = waiting.remove(&self) else { return };
-            waiting.insert(self.clone(), 0);
-            drop(waiting);
-            self.log(&node, jobs);
         }
     }
 

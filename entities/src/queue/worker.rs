@@ -17,6 +17,7 @@ mod section;
 mod stage;
 
 use std::error::Error;
+use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -102,6 +103,7 @@ struct Worker {
     /// Is closed when the future of the user is dropped.
     fatal_errors: mpsc::UnboundedSender<QueueError>,
     warnings: WarningLimit,
+    failed_jobs: AtomicU64,
 }
 
 /// The calls have tasks of their own, so that they end in good order after the future is dropped.
@@ -139,6 +141,7 @@ fn start(consumer: Untyped, settings: Settings, handler: Handler, fatal_errors: 
         report_timeout: node.config().shutdown_timeout,
         fatal_errors,
         warnings: WarningLimit::default(),
+        failed_jobs: AtomicU64::new(0),
     });
     for section in SectionKey::all(&worker.consumer.queue) {
         tokio::spawn(section::serve(worker.clone(), section));

@@ -3,6 +3,7 @@
 use super::task::{Applied, Task};
 use crate::key::Key;
 use crate::protocol::Rejection;
+use crate::queue::TARGET;
 use crate::queue::item::PAGE_LEN;
 use crate::queue::name::SectionKey;
 use crate::queue::protocol::{Discard, DiscardStep, Discarded, Failure, Reply};
@@ -35,7 +36,15 @@ impl Task {
             self.read_delayed(&draft.state, start, Millis::MAX, PAGE_LEN).await.map_err(Failure::of_store)?;
         let next = messages.last().map_or(DiscardStep::Backlog(0), |last| DiscardStep::Delayed(last.name(section)));
         let count = draft.discard_delayed(consumer, key.as_ref(), messages);
+        self.log_discarded(discard, count);
         Ok(Applied::AfterSave(Reply::Discarded(Discarded { count, next: Some(next) })))
+    }
+
+    pub(super) fn log_discarded(&self, Discard { consumer, key, .. }: &Discard, count: u64) {
+        if count > 0 {
+            let queue = self.shared.key.queue();
+            tracing::info!(target: TARGET, queue, consumer, key = key.as_deref(), count, "discarding messages");
+        }
     }
 
     /// Runs while no draft exists. The result holds after the next save.

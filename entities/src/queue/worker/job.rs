@@ -1,6 +1,7 @@
 //! One run of a handler.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use distribute::error::CodecError;
 use distribute::message::Envelope;
@@ -49,11 +50,12 @@ pub(super) async fn supervise(
         Err(_) => Outcome::Failed(format!("{TIMEOUT} {limit:?}")),
     };
     let outcome = outcome.shortened();
-    if let Some(error) = outcome.error()
-        && worker.may_warn()
-    {
-        let Untyped { queue, name, .. } = &*worker.consumer;
-        tracing::warn!(target: TARGET, queue, consumer = name, ?key, %id, attempt, error, "job failed");
+    if let Some(error) = outcome.error() {
+        let total = worker.failed_jobs.fetch_add(1, Ordering::Relaxed) + 1;
+        if worker.may_warn() {
+            let Untyped { queue, name, .. } = &*worker.consumer;
+            tracing::warn!(target: TARGET, queue, consumer = name, ?key, %id, attempt, total, error, "job failed");
+        }
     }
     (position, outcome)
 }

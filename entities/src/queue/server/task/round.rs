@@ -135,7 +135,10 @@ impl Task {
             let command = input.command.upgrade();
             let Some(Command::Discard(discard)) = command.as_deref() else { continue };
             match self.discard_backlog(discard).await {
-                Ok(discarded) => replies.push((input, Reply::Discarded(discarded))),
+                Ok(discarded) => {
+                    self.log_discarded(discard, discarded.count);
+                    replies.push((input, Reply::Discarded(discarded)));
+                }
                 Err(failure) => _ = input.reply.send(Err(failure)),
             }
         }
