@@ -16,7 +16,7 @@ const SAMPLE_FRACTION: u64 = 32;
 const MAX_SAMPLES: usize = 1024;
 
 /// No samples are taken below this size in bytes, or below a sixteenth of the limit. Most saves thus need no annex.
-const MIN_SAMPLED_SIZE: u64 = 256 << 10;
+const MIN_SAMPLED_SIZE: u64 = 1 << 20;
 
 /// A key is heavy if it has several samples, and this fraction of the space.
 const HEAVY_FRACTION: u64 = 4;

@@ -96,7 +96,7 @@ async fn keys_that_take_turns_in_a_large_backlog_are_cancelled_completely() {
 
 #[tokio::test(start_paused = true)]
 async fn cancelled_job_is_dropped_before_its_key_continues() {
-    for (is_offline, moves, limit) in [(false, false, 1), (true, false, 30), (true, true, 30)] {
+    for (is_offline, moves, limit) in [(false, false, 1), (true, false, 30), (true, true, 40)] {
         let (cluster, host, queues) = start().await;
         let consumer = queues.consumer(NUMBERS, "a");
         let worker = Member::start(&cluster, 9).await;
