@@ -32,6 +32,8 @@ disable "a long run has a stored mark" queue/section/window/holders.rs job.has_m
 filters=pause_of_the_store_repeats
 disable "the grace does not run without a lease" queue/worker/section.rs 'self.jobs.vacant_at.max(Some(sent_at))' None
 filters=host_that_is_cut_off_with_the_worker
-disable "a host that is cut off extends no grace" queue/server/absence.rs 'self.is_cut_off.load(Ordering::Relaxed)' false
+disable "a host that is cut off extends no grace" queue/server/absence.rs 'self.reach.side()' None
 filters=job_from_before_a_restore
 disable "a claim names the id of its message" queue/section/window/holders.rs 'entry.item.id == id' true
+filters=host_that_loses_the_network
+disable "only the majority takes jobs" queue/server/absence.rs 'matches!(side, Some(Side::Half | Side::Minority))' false

@@ -7,7 +7,7 @@
 //! | `commands`, `discards` | add requests to the next save |
 //! | `upkeep` | reads messages for the workers, appends delayed ones, and sweeps |
 //! | `worker_call` | exchanges jobs and outcomes with one worker, also during a save |
-//! | `absence` | handles the workers that have jobs and no call |
+//! | `absence`, `reach` | handle the workers that have jobs and no call |
 
 mod absence;
 mod commands;
@@ -15,6 +15,7 @@ mod discards;
 mod hosting;
 #[cfg(feature = "metrics")]
 mod metrics;
+mod reach;
 mod reads;
 mod shared;
 mod task;
@@ -23,7 +24,6 @@ mod upkeep;
 mod worker_call;
 
 use std::collections::BTreeMap;
-use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
@@ -35,6 +35,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep, timeout_at};
 
 pub use self::hosting::QueueHosting;
+use self::reach::Reach;
 use self::shared::Shared;
 use self::task::{Input, Task};
 use super::item::PAGE_LEN;
@@ -70,8 +71,7 @@ pub(super) struct Server {
     /// Asks the unused sections to end.
     host_full: watch::Sender<()>,
     host_full_rate: WarningLimit,
-    /// Whether the host reaches neither its store nor most hosts.
-    is_cut_off: AtomicBool,
+    reach: Reach,
 }
 
 #[derive(Clone)]

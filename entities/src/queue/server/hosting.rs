@@ -109,7 +109,7 @@ impl QueueHosting {
             tokio::select! {
                 biased;
                 () = host.stopped() => {}
-                () = server.watch_other_hosts(&host) => {}
+                () = server.reach.check_when_wanted(&host) => {}
                 _ = join(server.finish_jobs(&host, &workers, duty), server.follow_shards(&host)) => {}
             }
         });

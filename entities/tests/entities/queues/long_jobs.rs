@@ -105,6 +105,18 @@ async fn host_that_fails_together_with_the_store_repeats_no_job() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn host_that_loses_the_network_and_keeps_the_store_repeats_no_job() {
+    for hosts in [2, 3] {
+        let farm = Farm::start(hosts, secs(40)).await;
+        farm.runs.work(&farm.hosts[0].queues.consumer(NUMBERS, "a"), Duration::ZERO);
+        farm.set_offline(1, true);
+        sleep(secs(45)).await;
+        farm.set_offline(1, false);
+        assert_eq!(farm.starts().await, 16, "oracle: {hosts} hosts");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn jobs_wait_for_the_only_host_unless_their_worker_is_cut_off() {
     for (is_offline, starts) in [(false, 16), (true, 32)] {
         let mut farm = Farm::start(1, secs(100)).await;

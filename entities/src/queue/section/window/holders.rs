@@ -354,18 +354,23 @@ impl Window {
         self.holders.values().any(|holder| holder.call.is_none())
     }
 
-    /// Stops the grace of all workers, because the host has no lease.
+    /// Stops the grace of all workers, because the host has no lease or is cut off.
     pub(in crate::queue) fn suspend_grace(&mut self) {
         self.holders.values_mut().for_each(|holder| holder.contact = None);
     }
 
-    /// Takes the jobs of workers whose grace or process has ended.
-    pub(in crate::queue) fn check_absent(&mut self, presence: impl Fn(&NodeId) -> Presence, now: Millis) {
+    /// Takes the jobs of workers whose process has ended, or whose grace has if it `may_expire`.
+    pub(in crate::queue) fn check_absent(
+        &mut self,
+        presence: impl Fn(&NodeId) -> Presence,
+        may_expire: bool,
+        now: Millis,
+    ) {
         let absent = self.holders.iter().filter(|(_, holder)| holder.call.is_none());
         let absent: Vec<_> = absent.filter_map(|(id, holder)| Some((*id, presence(holder.node.as_ref()?)))).collect();
         for (worker, presence) in absent {
             let holder = self.holder(worker);
-            let contact = *holder.contact.get_or_insert(now);
+            let contact = if may_expire { *holder.contact.get_or_insert(now) } else { now };
             let min_grace = holder.min_grace;
             let has_expired = |started| now >= contact + grace(min_grace, contact.saturating_sub(started)) + MARGIN;
             match presence {

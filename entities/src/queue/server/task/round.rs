@@ -77,7 +77,7 @@ impl Task {
         let may_read = round != Round::Last && self.now() >= self.times.reads_from;
         let mut replies = self.apply_discards().await;
         let mut read = if may_read { self.fill_windows().await } else { Ok(()) };
-        self.shared.check_workers();
+        self.shared.check_workers(&self.server.reach);
         // The rest is for the state and the last addition.
         let room = if round == Round::Reserve { RESERVE_SIZE } else { self.shared.host.max_batch_size().div_ceil(4) };
         let adds_records = matches!(round, Round::Ordinary | Round::Last) && self.now() >= self.times.records_from;
