@@ -224,22 +224,21 @@ fn large_messages_wait_for_their_retries_in_the_store() {
 
 #[test]
 fn gaps_in_the_backlog_of_one_key_are_bounded() {
-    let mut rig = Rig::new(None);
     let pair = |number: u64| [items("stuck", number..number + 1, 0), items(&number.to_string(), 0..1, 0)].concat();
-    for (numbers, is_full, passes) in [
-        (0..16_383, false, true),
-        (16_383..16_384, true, true),
-        (16_384..27_500, true, true),
-        (27_500..28_500, true, false),
-    ] {
-        rig.append(&Vec::from_iter(numbers.clone().flat_map(pair)), Source::Sender);
+    let pairs = Vec::from_iter((0..28_500).flat_map(pair));
+    for (gaps, is_full, passes) in
+        [(16_383, false, true), (16_384, true, true), (27_500, true, true), (28_500, true, false)]
+    {
+        let mut rig = Rig::new(None);
+        rig.append(&pairs[..2 * gaps], Source::Sender);
         while let taken @ [_, ..] = &rig.take()[..] {
             taken.iter().filter(|position| **position > 1).for_each(|position| rig.finish(*position, Outcome::Done));
         }
         let stats = rig.section.stats(0);
-        assert_eq!((stats.is_full, stats.consumers["a"].backlog == numbers.end), (is_full, passes), "{numbers:?}");
+        assert_eq!((stats.is_full, stats.consumers["a"].backlog == gaps as u64), (is_full, passes), "{gaps}");
+        assert!(rig.append(&items("other", 0..1, 0), Source::Sender));
+        assert!(seal("", &rig.section.state).len() < 512 << 10);
     }
-    assert!(seal("", &rig.section.state).len() < 512 << 10);
 }
 
 #[test]
