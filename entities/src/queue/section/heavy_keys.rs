@@ -108,7 +108,7 @@ impl Draft {
         used < limit || heavy_size().is_some_and(|size| fits_beside(size, used, limit, 1))
     }
 
-    /// Messages that are due join the backlog whatever its size, so short delays must not bypass its limit for long.
+    /// Messages that are due join a full backlog too, so short delays must not bypass its limit for long.
     pub(super) fn has_space_later(&self) -> bool {
         self.state.used() / EXTRA_LIMITS < self.state.limit()
     }

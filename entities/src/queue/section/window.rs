@@ -28,7 +28,7 @@ pub(in crate::queue) use self::holders::{Presence, Repetition};
 use self::loading::Line;
 pub(super) use self::loading::MANY_RANGES;
 use self::places::Place;
-use self::positions::Positions;
+use self::positions::{Positions, join};
 use crate::key::Key;
 use crate::queue::cause::LOST;
 use crate::queue::item::Item;
@@ -47,7 +47,8 @@ pub(in crate::queue) struct Window {
     /// Unfinished messages below the cursor that were not read yet.
     unread: Positions,
     cursor: Position,
-    entries: BTreeMap<Position, Entry>,
+    /// Boxed, because the nodes of the tree are half empty.
+    entries: BTreeMap<Position, Box<Entry>>,
     /// Size of the entries, in bytes.
     size: usize,
     lines: HashMap<Key, Line>,
@@ -196,7 +197,7 @@ impl Window {
     /// Returns one of the dead letters that are not saved yet.
     pub(super) fn dead_letter(&self, index: usize) -> Option<Dead> {
         let position = *self.dying.get(index)?;
-        let Entry { item, time, error, .. } = &self.entries[&position];
+        let Entry { item, time, error, .. } = &*self.entries[&position];
         let error = error.as_deref().unwrap_or(LOST).to_owned();
         Some(Dead { item: item.clone(), position, time: *time, attempts: self.note(position).attempts, error })
     }
@@ -212,18 +213,10 @@ impl Window {
             progress.notes.remove(position);
         }
         let loaded = self.entries.keys().filter(|position| !finished.contains(position));
-        let unfinished = &mut progress.unfinished;
-        unfinished.clear();
-        unfinished.extend(loaded.map(|position| *position..position + 1));
+        let mut unfinished = join(loaded.map(|position| *position..position + 1));
         unfinished.extend(self.skipped.ranges().chain(self.unread.ranges()));
         unfinished.sort_by_key(|range| range.start);
-        unfinished.dedup_by(|range, previous| {
-            let is_adjacent = previous.end == range.start;
-            if is_adjacent {
-                previous.end = range.end;
-            }
-            is_adjacent
-        });
+        progress.unfinished = join(unfinished.into_iter());
         Checkpoint { changes: self.changes, acknowledged: self.acknowledged.len(), dead, discarded: self.discarded }
     }
 

@@ -209,7 +209,7 @@ impl Window {
             unsuitable: Vec::new(),
             error: None,
         };
-        self.entries.insert(position, entry);
+        self.entries.insert(position, Box::new(entry));
         match previous {
             Some((_, last)) => self.entry(last).next = Some(position),
             None => self.place(position, now),
@@ -249,7 +249,7 @@ impl Window {
 
     /// Removes a message whose end is saved, and lets its key continue.
     pub(super) fn remove_entry(&mut self, position: Position, now: Millis) {
-        let Entry { item, next, .. } = self.entries.remove(&position).expect("a message finishes once");
+        let Entry { item, next, .. } = *self.entries.remove(&position).expect("a message finishes once");
         self.size -= item.size();
         let line = self.lines.get_mut(&item.key).expect("each entry has a line");
         assert_eq!(line.first(), Some(position), "the messages of a key finish in their order");

@@ -50,6 +50,18 @@ impl Positions {
     }
 }
 
+/// Joins the ascending ranges that touch.
+pub(super) fn join(ranges: impl Iterator<Item = Range<Position>>) -> Vec<Range<Position>> {
+    let mut joined = Vec::<Range<Position>>::new();
+    for range in ranges {
+        match joined.last_mut() {
+            Some(last) if last.end == range.start => last.end = range.end,
+            _ => joined.push(range),
+        }
+    }
+    joined
+}
+
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeSet;
