@@ -152,9 +152,11 @@ mod tests {
 
     #[test]
     fn messages_of_guests_stay_compatible() {
-        Shapes::new()
-            .method(super::method("a"))
-            .check(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/guest-shapes.txt"))
-            .unwrap();
+        for file in ["guest-shapes.txt", "guest-shapes-0.1.4.txt"] {
+            Shapes::new()
+                .method(super::method("a"))
+                .check(format!("{}/tests/{file}", env!("CARGO_MANIFEST_DIR")))
+                .unwrap();
+        }
     }
 }

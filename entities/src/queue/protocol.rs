@@ -67,7 +67,7 @@ pub(super) enum Command {
 }
 
 impl Command {
-    /// Returns whether other records may wait for those of this command before they can be removed.
+    /// Returns whether the removal of other records may wait for this command.
     pub(super) fn may_free_space(&self) -> bool {
         matches!(self, Self::Append { source: Source::Handler | Source::Outbox { .. }, .. } | Self::Discard(_))
     }
@@ -243,6 +243,8 @@ mod tests {
     fn messages_stay_compatible() {
         let of_nodes = distribute::message::Shapes::new().strict().method(REQUEST).method(WORK).message::<FromWorker>();
         let shapes = of_nodes.method(QUEUE_STATS).method(DEAD_LETTERS).method(REPORT).method(DISCARD);
-        shapes.check(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/queue-shapes.txt")).unwrap();
+        for file in ["queue-shapes.txt", "queue-shapes-0.1.4.txt"] {
+            shapes.check(format!("{}/tests/{file}", env!("CARGO_MANIFEST_DIR"))).unwrap();
+        }
     }
 }

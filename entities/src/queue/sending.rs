@@ -95,7 +95,7 @@ impl Sending {
     /// remembered ids.
     ///
     /// # Errors
-    /// Those of a plain send, and [`QueueError::Unsupported`] if the host or the gate has 0.1.3. An outbox does not know the ids
+    /// The errors of a plain send, and [`QueueError::Unsupported`] if the host or the gate has 0.1.3. An outbox does not know the ids
     /// of a queue, so it fails with [`QueueError::InvalidSetting`].
     ///
     /// # Cancel safety

@@ -15,7 +15,7 @@ pub(in crate::queue) const WORK: Method<Open, ToWorker, RequestStream<FromWorker
 /// Any host accepts it, and passes it to the owner of the section.
 pub(in crate::queue) const REPORT: Method<Report, Verdict> = Method::new("distribute-queues.report");
 
-/// The hosts that accept claims. Those of 0.1.3 are not in it.
+/// The hosts that accept claims. A host of 0.1.3 does not.
 pub(in crate::queue) const CLAIM_HOSTS: Group<()> = Group::new("distribute.queues.claims");
 
 /// Maximum length of the text of a handler's error, in bytes.

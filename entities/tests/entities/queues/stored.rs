@@ -1,4 +1,4 @@
-//! The stored form of queues. The files in `queues-1` never change: all later versions must open them.
+//! The stored form of queues. The files in `queues-1` and `queues-2` never change: all later versions must open them.
 
 use std::time::Duration;
 
@@ -89,6 +89,26 @@ pub(crate) async fn opens_first_format(store: impl Store + Clone) {
 async fn export_keeps_backlog_ids_dead_letters_and_outboxes() {
     let files = export_backlog().await;
     import_backlog(&Cluster::new().await.seed, MemoryStore::new(), &files).await;
+}
+
+/// The store had the running message 1, a cancelled run of another key, and the delayed messages 2 to 4. The consumer had cancelled
+/// message 3, and message 4 was in an outbox. The annex also has samples, and a removed consumer.
+#[tokio::test(start_paused = true)]
+async fn annex_and_delayed_messages_of_their_first_format_open() {
+    let cluster = Cluster::new().await;
+    for kind in [KIND, "distribute.outbox"] {
+        let file = std::fs::read(fixture(kind).replace("queues-1", "queues-2")).unwrap();
+        store::import(&cluster.store, kind, &file[..], |_| ()).await.unwrap();
+    }
+    let host = Member::host(&cluster, 1).await;
+    let consumer = host.queues.consumer(NUMBERS, "a");
+    assert_eq!(consumer.stats().await.unwrap().unwrap().running, 1);
+    let mut inbox = Inbox::of(&consumer);
+    assert_eq!([inbox.next().await.value, inbox.next().await.value], [1, 2]);
+    LocalOutbox::open(&cluster.seed, cluster.store.clone()).await.unwrap().flush().await.unwrap();
+    assert_eq!(inbox.next().await.value, 4);
+    assert_eq!(inbox.rest().await, [0; 0]);
+    assert!(Inbox::of(&host.queues.consumer(NUMBERS, "other")).rest().await.contains(&3));
 }
 
 #[tokio::test(start_paused = true)]
