@@ -36,4 +36,4 @@ disable "a host that is cut off extends no grace" queue/server/absence.rs 'self.
 filters=job_from_before_a_restore
 disable "a claim names the id of its message" queue/section/window/holders.rs 'entry.item.id == id' true
 filters=host_that_loses_the_network
-disable "only the majority takes jobs" queue/server/absence.rs 'matches!(side, Some(Side::Half | Side::Minority))' false
+disable "only the majority takes jobs" queue/server/absence.rs HostCondition::CutOff HostCondition::Working

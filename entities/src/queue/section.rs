@@ -18,7 +18,7 @@ use std::time::Duration;
 pub(super) use self::draft::{Draft, MAX_OBSOLETE};
 use self::heavy_keys::Unsampled;
 pub(super) use self::ids::Ids;
-pub(super) use self::window::{CallId, Departure, Presence, Terms, Window};
+pub(super) use self::window::{CallId, Departure, HostCondition, Presence, Terms, Window};
 use super::item::Item;
 use super::name::SectionKey;
 use super::protocol::{Failure, Options, Source};

@@ -30,6 +30,9 @@ pub(in crate::queue) const CRASHES_OF_SUSPECT: u8 = 2;
 /// Age from which a heartbeat gives a run a mark in the store.
 pub(in crate::queue) const LONG_RUN: Millis = 1000;
 
+/// Time for which the grace waits for a host that is cut off, and that still owns the section.
+pub(in crate::queue) const MAX_PARTITION: Millis = 60_000;
+
 /// Returns the time for which a job stays with its worker after their last contact with the section. `age` is that of the
 /// run at this contact.
 pub(in crate::queue) fn grace(min_grace: Millis, age: Millis) -> Millis {

@@ -24,7 +24,7 @@ use std::time::Duration;
 use self::calls::Call;
 pub(in crate::queue) use self::calls::{CallId, Departure, Terms};
 use self::holders::{Claimed, Holder};
-pub(in crate::queue) use self::holders::{Presence, Repetition};
+pub(in crate::queue) use self::holders::{HostCondition, Presence, Repetition};
 use self::loading::Line;
 pub(super) use self::loading::MANY_RANGES;
 use self::places::Place;

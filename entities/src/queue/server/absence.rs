@@ -12,8 +12,8 @@ use super::Server;
 use super::reach::{Reach, Side, response_time};
 use super::shared::Shared;
 use crate::queue::lost_runs::{self, Loss};
-use crate::queue::protocol::work::{REPORT, Report, Verdict};
-use crate::queue::section::Presence;
+use crate::queue::protocol::work::{MAX_PARTITION, REPORT, Report, Verdict};
+use crate::queue::section::{HostCondition, Presence};
 use crate::shards::Shards;
 
 impl Shared {
@@ -24,12 +24,9 @@ impl Shared {
         let mut repetitions = Vec::new();
         self.with(|section, now| {
             for (name, window) in &mut section.windows {
-                let side = window.has_absent().then(|| reach.side()).flatten();
-                let is_suspended = !self.host.has_lease() || matches!(side, Some(Side::Half | Side::Minority));
-                if is_suspended {
-                    window.suspend_grace();
+                if window.has_absent() {
+                    window.check_absent(presence, condition(&self.host, reach), now);
                 }
-                window.check_absent(presence, side.is_some() && !is_suspended, now);
                 repetitions.extend(window.take_repetitions().into_iter().map(|runs| (name.clone(), runs)));
             }
         });
@@ -45,6 +42,15 @@ impl Shared {
         });
         self.has_work.notify_one();
         refused.flatten().map_or(Verdict::Vacant, Verdict::Accepted)
+    }
+}
+
+fn condition(host: &Shards, reach: &Reach) -> HostCondition {
+    match reach.side() {
+        _ if !host.has_lease() => HostCondition::NoLease,
+        None => HostCondition::Unknown,
+        Some(Side::Majority) => HostCondition::Working,
+        Some(Side::Half | Side::Minority) => HostCondition::CutOff,
     }
 }
 
@@ -83,13 +89,13 @@ async fn forward(host: &Shards, reach: &Reach, report: Report) -> Option<Verdict
     };
     // A host that has crashed counts as renewing for a part of its lease.
     let has_renewed_since = Duration::from_millis(report.absence) >= host.lease_duration();
+    let has_waited = report.absence >= MAX_PARTITION;
+    let may_take_jobs = || has_waited || reach.side() == Some(Side::Minority);
     let report = Report { is_forwarded: true, ..report };
     let call = working().map(|node| node.call(&owner, REPORT, report).timeout(response_time(&node, &owner)))?;
     match call.await {
         Ok(verdict) => Some(verdict),
         Err(CallError::ShuttingDown) => None,
-        Err(_) => {
-            working().filter(|_| reach.side() == Some(Side::Minority) && has_renewed_since).map(|_| Verdict::CutOff)
-        }
+        Err(_) => working().filter(|_| may_take_jobs() && has_renewed_since).map(|_| Verdict::CutOff),
     }
 }

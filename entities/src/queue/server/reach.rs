@@ -1,5 +1,5 @@
-//! The side of a partition on which a host is. Only the majority takes jobs from an absent worker, so a worker that reaches
-//! half of the hosts may keep them.
+//! The side of a partition on which a host is. At first only the majority takes jobs from an absent worker, so a worker that
+//! reaches half of the hosts may keep them.
 
 use std::cmp::Ordering;
 use std::sync::Mutex;

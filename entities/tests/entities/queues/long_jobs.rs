@@ -117,6 +117,16 @@ async fn host_that_loses_the_network_and_keeps_the_store_repeats_no_job() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn lasting_cut_between_two_hosts_only_delays_the_jobs_of_a_lost_worker() {
+    for reaches_one in [false, true] {
+        let farm = Farm::start(2, secs(200)).await;
+        farm.cluster.network.partition(&[ip(1)], &[2, WORKER].map(ip));
+        farm.set_offline(WORKER, !reaches_one);
+        assert!(farm.starts().await > 16);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn jobs_wait_for_the_only_host_unless_their_worker_is_cut_off() {
     for (is_offline, starts) in [(false, 16), (true, 32)] {
         let mut farm = Farm::start(1, secs(100)).await;

@@ -111,7 +111,7 @@ impl Search {
             22..30 => {
                 let presence =
                     self.random.choice([Presence::Expected, Presence::Unresponsive, Presence::Ended, Presence::Left]);
-                self.rig.window().check_absent(|_| presence.unwrap(), true, now);
+                self.rig.window().check_absent(|_| presence.unwrap(), HostCondition::Working, now);
             }
             30..50 => {
                 let draft = self.rig.section.draft(now, usize::MAX, self.random.bool());
@@ -148,7 +148,7 @@ impl Search {
         let Self { mut rig, mut sent, .. } = self;
         let now = rig.now;
         rig.window().hand_over(now);
-        rig.window().check_absent(|_| Presence::Left, true, now);
+        rig.window().check_absent(|_| Presence::Left, HostCondition::Working, now);
         rig.attach(None);
         let mut last_of_key = BTreeMap::new();
         for _ in 0..10 * sent.len() + 10 {

@@ -11,7 +11,7 @@ use super::loading::MAX_LEN;
 use super::{CallId, Departure, Place, Window};
 use crate::key::Key;
 use crate::queue::item::MessageId;
-use crate::queue::protocol::work::{Announcement, Claim, LONG_RUN, Outcome, grace};
+use crate::queue::protocol::work::{Announcement, Claim, LONG_RUN, MAX_PARTITION, Outcome, grace};
 use crate::queue::stored::{Millis, Note, Position, Runs, StoredHolder, WorkerId};
 
 /// Time by which the grace ends later on the host than on the worker.
@@ -29,6 +29,17 @@ pub(in crate::queue) enum Presence {
     /// Its process has ended without leaving.
     Ended,
     Left,
+}
+
+/// Whether this host may take jobs from an unresponsive worker.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::queue) enum HostCondition {
+    Working,
+    /// It has not checked the other hosts yet.
+    Unknown,
+    /// It does not reach most hosts, which may let the worker continue.
+    CutOff,
+    NoLease,
 }
 
 /// The reason why a run has no result.
@@ -60,6 +71,8 @@ pub(super) struct Holder {
     min_grace: Millis,
     /// Start of the grace. It is `None` until the host has a lease, because the worker could not call before.
     pub(super) contact: Option<Millis>,
+    /// Time at which the host was first cut off during this absence.
+    partition_start: Option<Millis>,
     jobs: BTreeMap<Position, Job>,
     /// The jobs whose next outcome has no effect.
     revoked: BTreeMap<Position, Revoked>,
@@ -89,6 +102,20 @@ pub(super) struct Claimed {
 impl Holder {
     pub(super) fn add_job(&mut self, position: Position, started: Millis) {
         self.jobs.entry(position).or_insert(Job { started, has_mark: false });
+    }
+
+    fn start_of_grace(&mut self, host: HostCondition, now: Millis) -> Millis {
+        let is_suspended = match host {
+            HostCondition::Working => false,
+            HostCondition::Unknown => return now,
+            HostCondition::CutOff => now < *self.partition_start.get_or_insert(now) + MAX_PARTITION,
+            HostCondition::NoLease => true,
+        };
+        if is_suspended {
+            self.contact = None;
+            return now;
+        }
+        *self.contact.get_or_insert(now)
     }
 
     fn is_idle(&self) -> bool {
@@ -217,6 +244,7 @@ impl Window {
         holder.last_call = call;
         holder.min_grace = min_grace;
         holder.contact = Some(now);
+        holder.partition_start = None;
 
         let mut granted = BTreeSet::new();
         let mut refused = BTreeSet::new();
@@ -354,23 +382,18 @@ impl Window {
         self.holders.values().any(|holder| holder.call.is_none())
     }
 
-    /// Stops the grace of all workers, because the host has no lease or is cut off.
-    pub(in crate::queue) fn suspend_grace(&mut self) {
-        self.holders.values_mut().for_each(|holder| holder.contact = None);
-    }
-
-    /// Takes the jobs of workers whose process has ended, or whose grace has if it `may_expire`.
+    /// Takes the jobs of workers whose grace or process has ended.
     pub(in crate::queue) fn check_absent(
         &mut self,
         presence: impl Fn(&NodeId) -> Presence,
-        may_expire: bool,
+        host: HostCondition,
         now: Millis,
     ) {
         let absent = self.holders.iter().filter(|(_, holder)| holder.call.is_none());
         let absent: Vec<_> = absent.filter_map(|(id, holder)| Some((*id, presence(holder.node.as_ref()?)))).collect();
         for (worker, presence) in absent {
             let holder = self.holder(worker);
-            let contact = if may_expire { *holder.contact.get_or_insert(now) } else { now };
+            let contact = holder.start_of_grace(host, now);
             let min_grace = holder.min_grace;
             let has_expired = |started| now >= contact + grace(min_grace, contact.saturating_sub(started)) + MARGIN;
             match presence {
