@@ -16,7 +16,6 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 pub(super) use self::draft::{Draft, MAX_OBSOLETE};
-use self::heavy_keys::Unsampled;
 pub(super) use self::ids::Ids;
 pub(super) use self::window::{CallId, Departure, HostCondition, Presence, Terms, Window};
 use super::item::Item;
@@ -40,6 +39,13 @@ pub(super) struct Section {
     unsampled: Unsampled,
     /// By the name of the consumer.
     pub(super) windows: BTreeMap<String, Window>,
+}
+
+/// Bytes since the last samples for heavy keys.
+#[derive(Clone, Copy, Default)]
+struct Unsampled {
+    backlog: u64,
+    delayed: u64,
 }
 
 /// The result of an append that has succeeded.

@@ -2,9 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::Section;
-use super::heavy_keys::Unsampled;
 use super::window::Checkpoint;
+use super::{Section, Unsampled};
 use crate::queue::item::{Item, Items, MessageId, PAGE_LEN};
 use crate::queue::name::SectionKey;
 use crate::queue::protocol::Failure;

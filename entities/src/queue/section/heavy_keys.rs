@@ -24,13 +24,6 @@ const HEAVY_FRACTION: u64 = 4;
 /// Number of the limits that heavy keys may take in addition. One key reaches it if a handler sends.
 const EXTRA_LIMITS: u64 = 2;
 
-/// Bytes since the last samples.
-#[derive(Clone, Copy, Default)]
-pub(super) struct Unsampled {
-    backlog: u64,
-    delayed: u64,
-}
-
 fn hash(key: &Key) -> u32 {
     u32::from_be_bytes(*digest(key.as_bytes()).first_chunk().expect("a digest has 16 bytes"))
 }

@@ -22,12 +22,12 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::time::Duration;
 
 use self::calls::Call;
-pub(in crate::queue) use self::calls::{CallId, Departure, Terms};
+pub(in crate::queue) use self::calls::{Departure, Terms};
 use self::holders::{Claimed, Holder};
-pub(in crate::queue) use self::holders::{HostCondition, Presence, Repetition};
+pub(in crate::queue) use self::holders::{HostCondition, Presence};
 use self::loading::Line;
 pub(super) use self::loading::MANY_RANGES;
-use self::places::Place;
+use self::places::{Place, Repetition};
 use self::positions::{Positions, join};
 use crate::key::Key;
 use crate::queue::cause::LOST;
@@ -37,6 +37,10 @@ use crate::queue::stored::{Amount, ConsumerId, Dead, Millis, Note, Position, Pro
 
 /// Number of inherited messages beyond the stored cursor that are marked before they run.
 const EXTRA_MARKS: usize = 256;
+
+/// Identifies one call of a worker. Later calls have higher numbers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(in crate::queue) struct CallId(pub(in crate::queue) u64);
 
 /// Positions in the order of a time.
 type Schedule = BTreeSet<(Millis, Position)>;

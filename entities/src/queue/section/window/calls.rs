@@ -2,16 +2,12 @@
 //! behind a slow handler while another worker is idle.
 
 use super::places::MAX_BACKOFF;
-use super::{Place, Schedule, Window};
+use super::{CallId, Place, Schedule, Window};
 use crate::queue::item::Items;
 use crate::queue::protocol::work::{
     Announcement, CRASHES_OF_SUSPECT, FromWorker, MAX_OFFER, Offer, Outcome, Run, ToWorker,
 };
 use crate::queue::stored::{Millis, Note, Position, WorkerId};
-
-/// Identifies one call of a worker. Later calls have higher numbers.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(in crate::queue) struct CallId(pub(in crate::queue) u64);
 
 /// The end of a call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

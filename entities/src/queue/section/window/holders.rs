@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use distribute::NodeId;
 
 use super::loading::MAX_LEN;
-use super::{CallId, Departure, Place, Window};
+use super::{CallId, Departure, Place, Repetition, Window};
 use crate::key::Key;
 use crate::queue::item::MessageId;
 use crate::queue::protocol::work::{Announcement, Claim, LONG_RUN, MAX_PARTITION, Outcome, grace};
@@ -40,25 +40,6 @@ pub(in crate::queue) enum HostCondition {
     /// It does not reach most hosts, which may let the worker continue.
     CutOff,
     NoLease,
-}
-
-/// The reason why a run has no result.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
-pub(in crate::queue) enum Repetition {
-    #[error("the worker has stopped, or has dropped the job")]
-    Returned,
-    #[error("the process of the worker has ended")]
-    Ended,
-    #[error("the worker is unresponsive")]
-    Unresponsive,
-    #[error("the worker is too old to keep its jobs through a move or a lost lease")]
-    Suspended,
-}
-
-impl Repetition {
-    pub(super) fn may_be_crash(self) -> bool {
-        matches!(self, Self::Ended | Self::Unresponsive)
-    }
 }
 
 #[derive(Default)]

@@ -2,7 +2,7 @@
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 
-use super::{CallId, Repetition, Schedule, Window};
+use super::{CallId, Schedule, Window};
 use crate::queue::cause::LOST;
 use crate::queue::protocol::work::{CRASHES_OF_SUSPECT, Outcome};
 use crate::queue::stored::{MAX_DELAY, Millis, Note, Position, WorkerId};
@@ -33,6 +33,25 @@ pub(super) enum Place {
     Running(WorkerId),
     /// It is acknowledged, discarded or dead, and waits for the save of that.
     Finished,
+}
+
+/// The reason why a run has no result.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
+pub(in crate::queue) enum Repetition {
+    #[error("the worker has stopped, or has dropped the job")]
+    Returned,
+    #[error("the process of the worker has ended")]
+    Ended,
+    #[error("the worker is unresponsive")]
+    Unresponsive,
+    #[error("the worker is too old to keep its jobs through a move or a lost lease")]
+    Suspended,
+}
+
+impl Repetition {
+    fn may_be_crash(self) -> bool {
+        matches!(self, Self::Ended | Self::Unresponsive)
+    }
 }
 
 /// Any of the running messages may cause a crash, so that is an attempt only for a suspect that ran alone. Only such a suspect
