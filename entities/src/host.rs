@@ -127,7 +127,7 @@ impl Host {
                     self.shards.count(|counters| counters.passivations += 1);
                     kind::drop_all([passivated]);
                 }
-                runner::spawn(self.clone(), start.activation, start.state, start.failures);
+                runner::spawn(self.clone(), start.activation, start.state, start.backoff);
             }
             Err((Rejection::Overloaded, _job)) => return Err(overloaded(Rejection::Overloaded)),
             Err((Rejection::NoRoom, _job)) => {
@@ -143,7 +143,7 @@ impl Host {
     fn release(self: &Arc<Self>, activation: Activation, mut rest: Rest, now: Duration) {
         let has_calls = lock(&self.activations).park(&activation, &mut rest, now);
         if has_calls {
-            runner::spawn(self.clone(), activation, rest.into_state(), 0);
+            runner::spawn(self.clone(), activation, rest.into_state(), Duration::ZERO);
         }
     }
 

@@ -110,8 +110,8 @@ pub(super) struct Start {
     pub(super) activation: Activation,
     /// `None` if it must be loaded.
     pub(super) state: Option<Loaded>,
-    /// Number of its failed activations in a row.
-    pub(super) failures: u32,
+    /// Delay after the last failed activation, or zero.
+    pub(super) backoff: Duration,
     /// The entity that has made room for this one.
     pub(super) passivated: Option<Slot>,
 }
@@ -119,7 +119,7 @@ pub(super) struct Start {
 /// A failed activation, with which calls are rejected for a time.
 pub(super) struct Failure {
     pub(super) rejection: Rejection,
-    pub(super) failures: u32,
+    pub(super) backoff: Duration,
     pub(super) retry_at: Duration,
 }
 
@@ -279,12 +279,12 @@ impl Activations {
         }
         let (activation, slot) = self.occupy(entry);
         self.entry(entry).slot = Slot::Busy(VecDeque::from([job]), None);
-        let (state, failures) = match slot {
-            Slot::Idle(state) => (Some(state), 0),
-            Slot::Failed(failure) => (None, failure.failures),
-            Slot::Busy(..) => (None, 0),
+        let (state, backoff) = match slot {
+            Slot::Idle(state) => (Some(state), Duration::ZERO),
+            Slot::Failed(failure) => (None, failure.backoff),
+            Slot::Busy(..) => (None, Duration::ZERO),
         };
-        Ok(Some(Start { activation, state, failures, passivated }))
+        Ok(Some(Start { activation, state, backoff, passivated }))
     }
 
     /// Returns the queue of a busy entity and the waker of its runner, unless its shard is stopped.

@@ -33,8 +33,8 @@ const MAX_REPLIES: usize = 256;
 /// Time between the checks of the queue while the store does not respond.
 const QUEUE_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Starts the runner of an entity. `failures` counts its failed activations in a row.
-pub(super) fn spawn(host: Arc<Host>, activation: Activation, state: Option<Loaded>, failures: u32) {
+/// Starts the runner of an entity. `backoff` is the delay after its last failed activation.
+pub(super) fn spawn(host: Arc<Host>, activation: Activation, state: Option<Loaded>, backoff: Duration) {
     /// Releases the entity even if a drop of the user panics.
     struct Release(Arc<Host>, Option<Activation>, Rest);
     impl Drop for Release {
@@ -46,7 +46,7 @@ pub(super) fn spawn(host: Arc<Host>, activation: Activation, state: Option<Loade
     tokio::spawn(async move {
         let mut release = Release(host, Some(activation), Rest::Unloaded);
         let Release(host, Some(activation), rest) = &mut release else { return };
-        *rest = Runner { host, activation }.run(state, failures).await;
+        *rest = Runner { host, activation }.run(state, backoff).await;
     });
 }
 
@@ -60,11 +60,11 @@ struct Runner<'a> {
 struct Invalid;
 
 impl Runner<'_> {
-    async fn run(self, state: Option<Loaded>, failures: u32) -> Rest {
+    async fn run(self, state: Option<Loaded>, backoff: Duration) -> Rest {
         let mut unsaved = Unsaved::default();
         let mut state = match state {
             Some(state) => state,
-            None => match Box::pin(self.activate(failures, &mut unsaved).instrument(self.span_of_first_job())).await {
+            None => match Box::pin(self.activate(backoff, &mut unsaved).instrument(self.span_of_first_job())).await {
                 Ok(state) => state,
                 Err(rest) => return rest,
             },

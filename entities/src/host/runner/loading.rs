@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use distribute::__companion::{Backoff, BackoffPolicy};
 use distribute::Bytes;
 use distribute::error::CodecError;
 use distribute::message::Envelope;
@@ -20,13 +19,14 @@ use crate::queue::outbox::Outgoing;
 use crate::store::{TimedState, digest};
 use crate::{TARGET, lock};
 
-const ACTIVATION: BackoffPolicy =
-    BackoffPolicy { operation: "activation", first: Duration::from_millis(100), longest: Duration::from_secs(10) };
+/// Bounds of the time between two activations that fail.
+const MIN_BACKOFF: Duration = Duration::from_millis(100);
+const MAX_BACKOFF: Duration = Duration::from_secs(10);
 
 impl Runner<'_> {
     /// Loads the state, and runs the hook. Adds to `unsaved` if the index of timers is outdated.
-    pub(super) async fn activate(self, failures: u32, unsaved: &mut Unsaved) -> Result<Loaded, Rest> {
-        let stored = self.load(failures).await?;
+    pub(super) async fn activate(self, backoff: Duration, unsaved: &mut Unsaved) -> Result<Loaded, Rest> {
+        let stored = self.load(backoff).await?;
         if self.activation.phase() != Phase::Open && !self.is_awaited() {
             return Err(Rest::Unloaded);
         }
@@ -38,7 +38,7 @@ impl Runner<'_> {
             return Err(self.unavailable(Rejection::Moved));
         }
         let digest = stored.state.as_deref().map(digest);
-        let state = self.prepare(&stored, failures, unsaved).await;
+        let state = self.prepare(&stored, backoff, unsaved).await;
         if matches!(state, Err(Rest::Failed(_)))
             && let Some(due) = stored.due
             && let Some(later) = self.host.timers.postpone(&self.activation.key, due, self.host.now())
@@ -57,7 +57,7 @@ impl Runner<'_> {
         call.or_else(|| jobs.front()).map(|job| job.access)
     }
 
-    async fn load(self, failures: u32) -> Result<TimedState, Rest> {
+    async fn load(self, backoff: Duration) -> Result<TimedState, Rest> {
         let stored = tokio::select! {
             biased;
             () = self.activation.reached(Phase::Stopped) => return Err(Rest::Unloaded),
@@ -68,14 +68,14 @@ impl Runner<'_> {
             self.host.set_readable(&self.activation.key, false);
         }
         stored.map_err(|error| match format!("cannot load the state: {error}") {
-            reason if error.is_permanent() => self.failed(reason, false, failures),
+            reason if error.is_permanent() => self.failed(reason, false, backoff),
             reason => self.unavailable(Rejection::Unavailable(reason)),
         })
     }
 
-    async fn prepare(self, stored: &TimedState, failures: u32, unsaved: &mut Unsaved) -> Result<State, Rest> {
+    async fn prepare(self, stored: &TimedState, backoff: Duration, unsaved: &mut Unsaved) -> Result<State, Rest> {
         let key = &self.activation.key;
-        let failed = |reason| self.failed(reason, false, failures);
+        let failed = |reason| self.failed(reason, false, backoff);
         let context = self.context().ok_or_else(|| self.unavailable(Rejection::Moved))?;
         let read = || match &stored.state {
             Some(bytes) => self.decode(bytes.clone(), &context),
@@ -84,7 +84,7 @@ impl Runner<'_> {
         let state = catch_panic(read).and_then(|state| state);
         self.host.set_readable(key, state.is_ok());
         let mut state =
-            state.map_err(|reason| self.failed(format!("cannot read the stored state: {reason}"), true, failures))?;
+            state.map_err(|reason| self.failed(format!("cannot read the stored state: {reason}"), true, backoff))?;
         let before = self.times(&state);
         match self.supervise((self.host.kind.activate)(&mut state, &context)).await {
             Ok(Ok(())) => {}
@@ -133,7 +133,7 @@ impl Runner<'_> {
         })
     }
 
-    fn failed(self, reason: String, is_permanent: bool, failures: u32) -> Rest {
+    fn failed(self, reason: String, is_permanent: bool, backoff: Duration) -> Rest {
         let host = self.host;
         let key = &self.activation.key;
         host.shards.count(|counters| counters.failed_activations += 1);
@@ -143,8 +143,7 @@ impl Runner<'_> {
             host.shards.remember("activation failed", Some(key), &reason);
         }
         let rejection = Rejection::Refused { reason, is_permanent };
-        let delay = Backoff::of_weak(&host.shards.node, ACTIVATION).after(failures).next_delay();
-        let retry_at = host.shards.clock.now() + delay;
-        Rest::Failed(Box::new(Failure { rejection, failures: failures.saturating_add(1), retry_at }))
+        let backoff = (2 * backoff).clamp(MIN_BACKOFF, MAX_BACKOFF);
+        Rest::Failed(Box::new(Failure { rejection, backoff, retry_at: host.shards.clock.now() + backoff }))
     }
 }
