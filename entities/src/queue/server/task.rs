@@ -174,11 +174,12 @@ impl Task {
             }
             return false;
         }
-        let has_old_hosts = self.shared.has_old_hosts();
+        // The successor of a host that drains may be stopping too.
+        let may_lack_successor = !self.shared.host.takes_work() || self.shared.has_old_hosts();
         self.with(|section, now| {
             section.windows.values_mut().for_each(Window::close);
-            let is_due =
-                phase >= Phase::Stopped || !section.windows.values().any(|window| window.delays_move(has_old_hosts));
+            let is_due = phase >= Phase::Stopped
+                || !section.windows.values().any(|window| window.delays_move(may_lack_successor));
             if is_due {
                 section.windows.values_mut().for_each(|window| window.hand_over(now));
             }

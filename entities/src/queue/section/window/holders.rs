@@ -148,9 +148,9 @@ impl Window {
         self.holders.values().map(|holder| holder.jobs.len()).sum()
     }
 
-    /// Returns whether a move would repeat jobs.
-    pub(in crate::queue) fn delays_move(&self, has_old_hosts: bool) -> bool {
-        self.holders.values().any(|holder| !holder.jobs.is_empty() && (has_old_hosts || holder.node.is_none()))
+    /// Returns whether a move could repeat jobs. A successor is a host that accepts their claims.
+    pub(in crate::queue) fn delays_move(&self, may_lack_successor: bool) -> bool {
+        self.holders.values().any(|holder| !holder.jobs.is_empty() && (may_lack_successor || holder.node.is_none()))
     }
 
     pub(in crate::queue) fn take_repetitions(&mut self) -> BTreeMap<Repetition, u64> {
