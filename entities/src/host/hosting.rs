@@ -221,7 +221,8 @@ impl Hosting {
     }
 
     /// Waits without a time limit while the store is unavailable or full, so that nodes and their store can start in any
-    /// order. The log and [`Node::health`] name the cause meanwhile. A permanent error or a drain of the node ends the wait.
+    /// order. The log and [`Node::health`](distribute::Node::health) name the cause meanwhile. A permanent error or a drain of
+    /// the node ends the wait.
     pub fn wait_for_store(mut self) -> Self {
         self.startup.settings.waits_for_store = true;
         self

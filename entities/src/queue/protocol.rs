@@ -26,7 +26,7 @@ pub const QUEUE_STATS: Method<(), Vec<SectionStats>> = Method::new("distribute.q
 pub const DEAD_LETTERS: Method<LetterRequest, Result<LetterPage, String>> =
     Method::new("distribute-queues.dead-letters");
 
-/// Runs [`Command::Discard`]. Only hosts with `manage_dead_letters` serve it.
+/// Runs one step of a cancel or a purge. Only hosts with `manage_dead_letters` serve it.
 pub const DISCARD: Method<DiscardRequest, Result<Discarded, String>> = Method::new("distribute-queues.discard");
 
 #[derive(Debug, Serialize, Deserialize, Message)]

@@ -29,7 +29,7 @@ const REPORTED_MAX_ACTIVE: u64 = 100_000;
 /// Queues move between their hosts like entities: see [`Hosting`](crate::Hosting).
 ///
 /// # Errors
-/// [`HostError`] as for `Hosting`, and with [`StoreError::Unsupported`](crate::StoreError::Unsupported) if the store lacks
+/// [`HostError`] as for `Hosting`, and with [`StoreError::Unsupported`] if the store lacks
 /// records. `InvalidSetting` if the node or its `RemoteStore` cannot receive 4 MB in one message.
 ///
 /// # Cancel safety
