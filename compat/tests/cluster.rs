@@ -174,7 +174,8 @@ fn groups_reach_all_members(one: Build, other: Build) {
 
 fn monitors_report_reasons(one: Build, other: Build) {
     let cluster = Cluster::new();
-    let watcher = cluster.start(one, "watcher", "");
+    // By default, a closed port means death after 500 ms. On a busy machine, the restart below takes longer.
+    let watcher = cluster.start(one, "watcher", "wan");
     let target = cluster.join(other, "target", &watcher, "");
     target.run("name job register");
     watcher.run("monitor mailbox job");
