@@ -10,6 +10,8 @@ fn without(statement: &'static str, check: &str, condition: &str) -> &'static st
 }
 RUST
 replace shards.rs 'now.as_nanos() < ' 'crate::lacks("lease") || now.as_nanos() < '
+# Without the check, the wait for the end of the lease would spin, and stop the virtual time.
+replace shards.rs 'sleep(self.lease())' 'sleep(if crate::lacks("lease") { self.lease_duration() } else { self.lease() })'
 replace store/memory.rs 'let is_owner = self.version(&write' 'let is_owner = crate::lacks("epoch") || self.version(&write'
 replace store/memory.rs 'if !is_owner' 'if !crate::lacks("epoch") && !is_owner'
 replace store/memory.rs '|stored: &Write| ' '|stored: &Write| !crate::lacks("sequence") && '
