@@ -54,7 +54,7 @@ impl QueueHosting {
         Self { manages_dead_letters: true, ..self }
     }
 
-    /// Sets the time for which a host that drains waits for the jobs of other nodes, after those of its own. The default is 2 s.
+    /// Sets the time for which a draining host waits for the jobs of other nodes, after its own jobs. The default is 2 s.
     /// Keep it below [`Config::shutdown_timeout`](distribute::Config::shutdown_timeout). Longer jobs continue with the next host.
     ///
     /// While a worker or a host has 0.1.3, each move of a section waits this long, and longer jobs run again.
