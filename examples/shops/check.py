@@ -85,6 +85,8 @@ def check_browser(program, data, picture=None):
     page.click("#withdraw")
     request("POST", f"{page.session}/alert/accept", {})
     page.shows_all(".status", ["withdrawn"])
+    # Usually in the same second as the withdrawal, which must not cover the new credential.
+    subprocess.run([program, "issue", "north/oslo", "--data", data], check=True)
 
     request("POST", f"{page.session}/url", {"url": lines[2][4]})
     page.shows_all(".status", ["online", "withdrawn", "online", "cut off", "online"])
@@ -92,13 +94,12 @@ def check_browser(program, data, picture=None):
     if picture:
         page.save_picture(picture)
 
-    subprocess.run([program, "issue", "north/oslo", "--data", data], check=True)
     (data / "new").mkdir()
     shutil.copy(data / "north/oslo/till.guest", data / "new")
     readmitted = start(program, "till", "--data", data / "new", "--join", lines[0][2])
     page.shows(cell("north/oslo", "status"), "online")
     page.submit("#price", amount="3.60")
-    await_update(lines[2][4], lambda update: update.get("shop") == "north/oslo" and update.get("lastReading", {}).get("prices") == 3)
+    await_update(lines[2][4], lambda update: update.get("shop") == "north/oslo" and (update.get("lastReading") or {}).get("prices") == 3)
     readmitted.terminate()
     page.shows(cell("north/oslo", "status"), "cut off")
     launcher.terminate()
