@@ -10,6 +10,7 @@ mod conflicts;
 mod connections;
 pub(crate) mod directory;
 mod elections;
+mod fallback;
 #[cfg(feature = "guests")]
 mod guests;
 mod leave;

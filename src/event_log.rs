@@ -437,6 +437,18 @@ impl EventLog {
         self.remember(true, "node not reachable under its name", peer, &reason);
     }
 
+    pub(crate) fn path_failed(&self, peer: &NodeId, error: &crate::error::ConnectError) {
+        let error = error.with_cause();
+        let hint = "allow UDP between the two hosts, in firewalls, security groups and routes";
+        tracing::warn!(target: target::CONNECTION, %peer, %error, hint, "member reachable only through a relay");
+        self.remember(true, "member reachable only through a relay", peer, &error);
+    }
+
+    pub(crate) fn path_restored(&self, peer: &NodeId) {
+        tracing::info!(target: target::CONNECTION, %peer, "member reachable directly again");
+        self.remember(false, "member reachable directly again", peer, &"");
+    }
+
     pub(crate) fn duplicate_rejected(&self, live: &NodeId, rejected: &NodeId) {
         count(&self.duplicate_nodes_rejected);
         tracing::warn!(target: target::CONFLICT, %live, %rejected, "duplicate node rejected");

@@ -38,7 +38,7 @@ use tokio::sync::{Notify, Semaphore};
 
 use crate::codec::NAMED;
 use crate::config::Config;
-use crate::error::{CodecError, DisconnectReason};
+use crate::error::{CodecError, ConnectError, DisconnectReason};
 use crate::id::{NodeId, NodeName, Source};
 #[cfg(feature = "guests")]
 use crate::identity::guest::Grant;
@@ -137,6 +137,8 @@ pub(crate) struct Session {
     pub(crate) peer_flags: NodeFlags,
     /// Whether the peer or this node is hidden.
     pub(crate) is_hidden: bool,
+    /// Error of the last direct dial beside a relayed connection. A direct connection removes it.
+    pub(crate) direct_error: Mutex<Option<ConnectError>>,
     /// The permissions of the guest, in a session between a guest and a gate.
     #[cfg(feature = "guests")]
     pub(crate) grant: Option<Arc<Grant>>,
@@ -228,6 +230,7 @@ impl Session {
             peer: peer.id.clone(),
             peer_flags: peer.flags,
             is_hidden: peer.purpose == Purpose::Hidden,
+            direct_error: Mutex::default(),
             #[cfg(feature = "guests")]
             grant: peer.grant.clone(),
             max_message: config.max_message_size.min(peer.max_message as usize),
@@ -345,6 +348,16 @@ impl Session {
     pub(crate) fn is_connected(&self) -> bool {
         let sending = lock(&self.sending);
         sending.connection.is_some() && !sending.outbox.is_closing()
+    }
+
+    pub(crate) fn is_relayed(&self) -> bool {
+        self.connection().is_some_and(|connection| connection.transport().is_relayed())
+    }
+
+    /// Returns why the connection is relayed, if the peer accepts connections.
+    pub(crate) fn path_failure(&self) -> Option<ConnectError> {
+        let error = lock(&self.direct_error).clone();
+        error.filter(|_| self.is_relayed())
     }
 
     /// Returns the round-trip time to the peer, or zero without a connection.

@@ -79,6 +79,8 @@ pub(crate) struct Shared {
     pub(crate) cluster: ClusterName,
     pub(crate) id: RwLock<NodeId>,
     pub(crate) flags: NodeFlags,
+    /// Whether relays replace failed paths.
+    pub(crate) has_fallback: bool,
     /// Purpose of the connections that this node dials.
     pub(crate) purpose: Purpose,
     /// Addresses that this node advertises in addition to its name.

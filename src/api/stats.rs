@@ -208,7 +208,7 @@ pub struct PeerStats {
 pub enum Route {
     /// The packets go directly to the peer.
     Direct,
-    /// A member forwards the packets, because neither node can be dialled and no direct path was found.
+    /// A member forwards the packets, because no direct path was found.
     Relayed {
         /// The member that forwards the packets. `None` after the loss of the last relay, until another one is connected.
         relay: Option<NodeName>,
@@ -324,7 +324,11 @@ pub(crate) fn peer_stats(shared: &Shared, session: &Arc<Session>, traffic: Traff
             return Route::Direct;
         }
         let relay = shared.endpoint().and_then(|endpoint| endpoint.relayed_socket().relay_of(connection.address()));
-        Route::Relayed { relay, reason: lock(&shared.punch_stats).reason(session.peer.name()) }
+        let reason = match session.path_failure() {
+            Some(_) => RelayReason::DialFailed,
+            None => lock(&shared.punch_stats).reason(session.peer.name()),
+        };
+        Route::Relayed { relay, reason }
     });
     let rejected = |reason| session.refusals.count(reason);
     PeerStats {

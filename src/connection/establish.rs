@@ -13,7 +13,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::connection::race::race_addresses;
 use crate::connection::readers::kind_of;
-use crate::connection::relay;
+use crate::connection::{fallback, relay};
 use crate::error::{AuthError, ConnectError};
 use crate::event_log::EventLog;
 use crate::id::{HostName, NodeId, NodeName, is_dialable};
@@ -33,7 +33,8 @@ use crate::wire::{
 
 /// Dials a node and runs the handshake, then reports the result to the node task.
 pub(crate) async fn dial(shared: Arc<Shared>, id: ConnectionId, name: NodeName, counters: SessionCounters) {
-    let outcome = connect_by_name(&shared, id, shared.purpose, &name, counters).await;
+    let dialling = Box::pin(connect_by_name(&shared, id, shared.purpose, &name, counters));
+    let outcome = fallback::watch_dial(&shared, &name, dialling).await;
     if outcome.as_ref().is_err_and(|failure| may_be_in_other_network(&shared, &name, &failure.error)) {
         // If the member becomes known meanwhile, its relays are asked, and this failure does not count.
         tokio::time::sleep(shared.config.connect_timeout / 2).await;
@@ -98,6 +99,9 @@ pub(crate) async fn dial_relayed(
 ) {
     let dialling = relay::dial(&shared, &peer, &relays);
     let outcome = connect(&shared, id, shared.purpose, peer.name(), counters, dialling).await;
+    if let Err(SetupFailure { error: error @ ConnectError::Auth(_), .. }) = &outcome {
+        fallback::report_rejection(&shared, peer.name(), error);
+    }
     report(&shared, id, outcome);
 }
 

@@ -109,9 +109,11 @@ pub(crate) async fn open(shared: &Shared, relays: &[NodeName], peer: Option<Shor
 /// Dials a node through relays, to which the node must have relay connections too. The second relay is a standby.
 pub(crate) async fn dial(shared: &Shared, peer: &NodeId, relays: &[NodeName]) -> Result<Connection, ConnectError> {
     let short = ShortId::of(peer);
+    let is_dialable = shared.members.member(peer.name()).is_some_and(|member| !member.outbound_only);
     open(shared, relays, Some(short)).await.map_err(|error| match error {
         ConnectError::Shutdown if !relays.is_empty() => error,
         // The error describes a relay, and callers would take it for one of the peer.
+        _ if is_dialable => ConnectError::Timeout(shared.config.connect_timeout),
         _ => ConnectError::OutboundOnly(peer.name().clone()),
     })?;
     let endpoint = shared.endpoint().ok_or(ConnectError::Shutdown)?;

@@ -43,6 +43,7 @@ impl NodeTask {
             ConnectionCommand::SetupFailed { connection, failure } => self.setup_failed(connection, failure),
             ConnectionCommand::Stopping { connection } => self.connection_stopping(connection),
             ConnectionCommand::Closed { connection, end } => self.connection_closed(connection, &end),
+            ConnectionCommand::Path(command) => self.on_path_command(command),
             // The check needs a dial.
             ConnectionCommand::Unrecognized { .. } if self.shared.config.role.is_restricted() => {}
             ConnectionCommand::Unrecognized { addresses } => self.check_restarts(&addresses),

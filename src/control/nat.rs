@@ -1,5 +1,7 @@
 //! Connections between nodes behind NATs: measures paths for [`nat`](crate::proto::node::nat), and applies its outputs.
 
+use std::sync::Arc;
+
 use tokio::sync::mpsc;
 
 use super::NodeTask;
@@ -12,8 +14,8 @@ use crate::session::Session;
 use crate::transport::relayed::detour::PathState;
 use crate::util::clock::now;
 use crate::util::sync::lock;
+use crate::wire::ControlFrame;
 use crate::wire::membership::ShortId;
-use crate::wire::{CloseCode, ControlFrame};
 
 const PING: ControlFrame = ControlFrame::Ping { seq: UNTRACKED_PING };
 
@@ -27,6 +29,9 @@ impl NodeTask {
         let peer = session.peer.clone();
         let is_dialled = self.entries.get(&driver.id).is_some_and(|entry| entry.dialled.is_some());
         let role = if is_dialled { HandshakeRole::Dialler } else { HandshakeRole::Responder };
+        if !driver.connection.is_relayed() {
+            self.on_direct_path(session);
+        }
         self.handle_nat(if driver.connection.is_relayed() {
             let local = self.shared.endpoint().map(|endpoint| endpoint.outgoing_addresses()).unwrap_or_default();
             Input::Relayed { peer, role, rtt: driver.path().rtt, local }
@@ -46,6 +51,12 @@ impl NodeTask {
             }
             Output::Ping { peer } => self.send_ping(&peer),
             Output::OpenRelays { relays, to, response } => self.open_relays(relays, &to, response),
+            Output::ConfirmFailure { peer, relay } => self.confirm_failure(peer, relay),
+            Output::StartDetour { peer } => {
+                if let Some((driver, endpoint)) = self.direct_connection_to(&peer).zip(self.shared.endpoint()) {
+                    endpoint.relayed_socket().detours.start(ShortId::of(&peer), driver.connection.address(), now());
+                }
+            }
             Output::OpenDetour { peer, relays } => self.open_detour(&peer, relays),
             Output::OpenStandby { peer, relay } => {
                 self.open_relay(relay, Some(ShortId::of(&peer)), mpsc::unbounded_channel().0);
@@ -73,18 +84,25 @@ impl NodeTask {
         }
     }
 
-    /// Keeps a punched connection alive through relays while its path fails, and replaces it if the failure lasts.
+    /// Returns the connection that is not relayed. It may still be closing after its replacement.
+    fn direct_connection_to(&self, peer: &NodeId) -> Option<Arc<ConnectionDriver>> {
+        let current = self.connection_to(peer)?;
+        let others = self.entries_of(current.session.id).filter_map(|entry| entry.driver.clone());
+        [current].into_iter().chain(others).find(|driver| !driver.connection.is_relayed())
+    }
+
+    /// Keeps a direct connection alive through relays while its path fails, and replaces it if the failure lasts.
     fn check_path(&mut self, peer: &NodeId) {
-        let driver = self.connection_to(peer).filter(|driver| !driver.connection.is_relayed());
-        let Some((driver, endpoint)) = driver.zip(self.shared.endpoint()) else { return };
+        let Some((driver, endpoint)) = self.direct_connection_to(peer).zip(self.shared.endpoint()) else { return };
         let address = driver.connection.address();
         let rtt = driver.path().rtt;
         match endpoint.relayed_socket().detours.check(ShortId::of(peer), address, rtt, now()) {
-            PathState::Works => return,
+            PathState::Works => return self.handle_nat(Input::PathWorks { peer: peer.name().clone() }),
+            PathState::PeerCutOff => return,
             PathState::Silent => self.handle_nat(Input::PathFailed { peer: peer.name().clone() }),
             PathState::Detoured => {}
             // The session continues, and its next connection starts through a relay.
-            PathState::Broken => driver.stop(CloseCode::IDLE),
+            PathState::Broken => self.replace_broken(&driver),
         }
         // The pong shows when the direct path works again.
         driver.send_control(PING);
@@ -92,11 +110,11 @@ impl NodeTask {
 
     /// Opens connections to the relays that the peer has opened too.
     fn open_detour(&mut self, peer: &NodeId, relays: Vec<NodeName>) {
-        let Some(driver) = self.connection_to(peer) else { return };
         let (done, mut opened) = mpsc::unbounded_channel();
         for relay in relays {
             self.open_relay(relay, Some(ShortId::of(peer)), done.clone());
         }
+        let Some(driver) = self.connection_to(peer) else { return };
         self.tasks.spawn(async move {
             // QUIC repeats its packets less and less often.
             while opened.recv().await.is_some() {

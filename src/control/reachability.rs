@@ -58,9 +58,10 @@ impl Reachability {
     }
 }
 
-/// Returns whether both nodes of a session accept connections. Other nodes may be in networks with other names.
+/// Returns whether both nodes of a session accept connections, and have a direct path. Other nodes may be in networks with
+/// other names, or behind a firewall.
 fn is_between_dialable(shared: &Shared, session: &Session) -> bool {
-    !shared.flags.not_dialable && !session.peer_flags.not_dialable && !session.is_hidden
+    !shared.flags.not_dialable && !session.peer_flags.not_dialable && !session.is_hidden && !session.is_relayed()
 }
 
 impl NodeTask {

@@ -103,6 +103,7 @@ pub(crate) fn start(start: NodeParts) -> Arc<Shared> {
         max_peers: config.max_sessions,
         max_remembered: config.max_known_peers(),
     };
+    let has_fallback = purpose == Purpose::Session && !config.role.is_restricted() && endpoint.has_fallback();
     let setup = Setup {
         id: id.clone(),
         fingerprint: tls.generation_key(),
@@ -112,6 +113,7 @@ pub(crate) fn start(start: NodeParts) -> Arc<Shared> {
         directory: directory::setup(&config, &directory, flags),
         connect_timeout: config.connect_timeout,
         hole_punching: config.relay.hole_punching && !(config.has_tunnel && config.relay.tunnel_only),
+        has_fallback,
         seed: choices.seed(),
     };
     #[cfg(feature = "internals")]
@@ -168,6 +170,7 @@ pub(crate) fn start(start: NodeParts) -> Arc<Shared> {
         addresses,
         flags,
         purpose,
+        has_fallback,
         id: RwLock::new(id),
         addresses_of_peers: KnownAddresses::default(),
         commands,

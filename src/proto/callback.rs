@@ -11,6 +11,8 @@
 //! The requester asks one relay after the other, and does not wait long for a response. A relay forwards the frames
 //! between connected peers only, keeps no connection open for them, and limits the requests of each peer. An
 //! outbound-only node dials only live members, at the addresses that they advertise.
+//!
+//! The same requests open relays to a member whose direct path has failed: see [`Input::Offer`].
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
@@ -55,6 +57,10 @@ pub(crate) enum Input {
         /// The relays of the peer without this node, and whether each forwards packets.
         relays: Vec<(NodeId, bool)>,
     },
+    /// Like [`Input::Connect`], for a peer whose call-back would not arrive.
+    ConnectRelayed { peer: NodeId, relays: Vec<(NodeId, bool)> },
+    /// This relay has just reached a member whose direct path has failed. [`Output::Bypass`] follows if both agree.
+    Offer { peer: NodeId, relay: NodeId },
     /// Report the new address of this node to a peer, through these relays of the peer.
     AddressChanged { peer: NodeId, address: SocketAddr, relays: Vec<NodeId> },
     /// An outbound-only member has joined or returned.
@@ -82,8 +88,10 @@ pub(crate) enum Output {
     Dial { peer: NodeName, urgent: bool },
     /// Dial an outbound-only peer through this relay.
     DialRelayed { peer: NodeId, relay: NodeName },
+    /// The peer of an [`Input::Offer`] waits for packets from this relay.
+    Bypass { peer: NodeId, relay: NodeId },
     /// Open relay connections to `relay` and to the relays of this node, then send the response to `relay`.
-    OpenRelays { relay: NodeId, response: ControlFrame },
+    OpenRelays { relay: NodeId, requester: NodeId, response: ControlFrame },
     /// No relay can arrange a connection to this peer.
     Failed { peer: NodeName },
 }
@@ -98,6 +106,8 @@ pub(crate) struct CallBacks {
     step_timeout: Duration,
     connected: BTreeMap<ShortId, NodeId>,
     requests: BTreeMap<NodeName, Request>,
+    /// Times of the unanswered requests for an [`Input::Offer`], by peer and relay.
+    offers: BTreeMap<(ShortId, ShortId), Instant>,
     /// Time of the next step of each request.
     steps: Deadlines<NodeName>,
     /// Times by which new members have connected to their relays, the earliest first.
@@ -150,6 +160,7 @@ impl CallBacks {
             step_timeout: MIN_STEP_TIMEOUT,
             connected: BTreeMap::new(),
             requests: BTreeMap::new(),
+            offers: BTreeMap::new(),
             steps: Deadlines::new(),
             joining: VecDeque::new(),
             forwarded: BTreeMap::new(),
@@ -189,7 +200,11 @@ impl CallBacks {
 
     pub(crate) fn handle(&mut self, input: Input, now: Instant) {
         match input {
-            Input::Connect { peer, relays } => self.connect(peer, relays, now),
+            Input::Connect { peer, relays } if self.is_dialable => self.connect(peer, relays, RelayMode::CallBack, now),
+            Input::Connect { peer, relays } | Input::ConnectRelayed { peer, relays } => {
+                self.connect(peer, relays, RelayMode::Relay, now);
+            }
+            Input::Offer { peer, relay } => self.on_offer(&peer, relay, now),
             Input::AddressChanged { peer, address, relays } => {
                 for relay in relays {
                     self.unreported.entry(relay.name().clone()).or_default().insert(ShortId::of(&peer), address);
@@ -243,7 +258,19 @@ impl CallBacks {
         }
     }
 
-    fn connect(&mut self, peer: NodeId, relays: Vec<(NodeId, bool)>, now: Instant) {
+    fn on_offer(&mut self, peer: &NodeId, relay: NodeId, now: Instant) {
+        // A response does not name its request.
+        if self.is_requesting(peer.name()) {
+            return;
+        }
+        let to = ShortId::of(peer);
+        self.offers.retain(|_, asked| now < *asked + RESPONSE_TIMEOUT);
+        self.offers.insert((to, ShortId::of(&relay)), now);
+        let frame = ControlFrame::RelayRequest { from: self.own, to, mode: RelayMode::Relay };
+        self.outputs.push_back(Output::Send { to: relay, frame });
+    }
+
+    fn connect(&mut self, peer: NodeId, relays: Vec<(NodeId, bool)>, mode: RelayMode, now: Instant) {
         let name = peer.name().clone();
         if self.requests.contains_key(&name) {
             return;
@@ -254,7 +281,6 @@ impl CallBacks {
         relays.extend(others);
         let dialled = BTreeSet::new();
         let asked = BTreeSet::new();
-        let mode = if self.is_dialable { RelayMode::CallBack } else { RelayMode::Relay };
         let rest = VecDeque::new();
         let request = Request { peer, mode, relays, rest, dialled, asked, is_accepted: false, was_refused: false };
         self.requests.insert(name.clone(), request);
@@ -318,7 +344,13 @@ impl CallBacks {
     }
 
     fn on_response(&mut self, relay: &NodeId, peer: &NodeId, status: RelayStatus, now: Instant) {
-        let Some(request) = self.requests.get_mut(peer.name()) else { return };
+        let was_offered = self.offers.remove(&(ShortId::of(peer), ShortId::of(relay))).is_some();
+        let Some(request) = self.requests.get_mut(peer.name()) else {
+            if was_offered && status == RelayStatus::Accepted {
+                self.outputs.push_back(Output::Bypass { peer: peer.clone(), relay: relay.clone() });
+            }
+            return;
+        };
         if request.peer != *peer || !request.asked.remove(relay) {
             return;
         }
@@ -358,8 +390,8 @@ impl CallBacks {
                 let status = if is_known { RelayStatus::Accepted } else { RelayStatus::Refused };
                 let response = ControlFrame::RelayResponse { from: to, to: from, status };
                 match (origin, mode) {
-                    (Some(_), RelayMode::Relay) => {
-                        return self.outputs.push_back(Output::OpenRelays { relay: sender, response });
+                    (Some((requester, _)), RelayMode::Relay) => {
+                        return self.outputs.push_back(Output::OpenRelays { relay: sender, requester, response });
                     }
                     (Some((requester, true)), RelayMode::CallBack) => {
                         self.outputs.push_back(Output::Dial { peer: requester.name().clone(), urgent: false });

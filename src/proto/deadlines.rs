@@ -26,6 +26,10 @@ impl<K: Clone + Ord> Deadlines<K> {
         }
     }
 
+    pub(crate) fn contains(&self, key: &K) -> bool {
+        self.by_key.contains_key(key)
+    }
+
     pub(crate) fn earliest(&self) -> Option<Instant> {
         self.by_time.first().map(|(due, _)| *due)
     }

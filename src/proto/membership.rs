@@ -17,7 +17,7 @@
 //! | `sync` | comparison and repair of membership lists |
 //! | `leave` | departure of this node, and of its peers |
 //! | `capacity` | room in the membership list |
-//! | `relays` | connections of outbound-only nodes |
+//! | `relays`, `search` | connections of outbound-only nodes; relays for a failed path |
 //! | `table`, `member` | members and their digests; their public types |
 
 mod capacity;
@@ -31,6 +31,7 @@ mod probe;
 pub(crate) mod probe_order;
 pub(crate) mod publications;
 mod relays;
+mod search;
 mod servers;
 mod suspicion;
 mod sync;
@@ -53,6 +54,7 @@ use self::ports::Ports;
 use self::probe::{ForwardedProbe, Probe};
 use self::probe_order::ProbeOrder;
 use self::publications::SeenNumbers;
+use self::search::Searches;
 use self::suspicion::Suspicions;
 use self::sync::{SyncBudget, SyncExchange};
 use self::table::{MemberIdentity, Record, Slot, Table};
@@ -273,6 +275,11 @@ pub(crate) enum Output {
     LeaveSent,
     /// [`Membership::own_relays`] has changed.
     RelaysChanged,
+    /// A member has responded to the indirect probe of a helper that forwards packets.
+    Reached {
+        member: NodeId,
+        relay: NodeId,
+    },
     /// Requests a datagram to this address, which draws [`PortEvent::Closed`] if its port is closed.
     CheckPort(SocketAddr),
     /// The member that has just died had a closed port, so its process has ended.
@@ -294,6 +301,7 @@ pub(crate) struct Membership {
     /// Members that are probed out of turn as soon as another probe ends.
     urgent_probes: VecDeque<Slot>,
     forwarded_probes: Vec<ForwardedProbe>,
+    searches: Searches,
     /// Members to which this outbound-only node keeps connections.
     own_relays: Vec<NodeName>,
     /// Cache of [`Membership::ranked_relays`], and the value of [`Table::changes`] for which it is valid.
@@ -357,6 +365,7 @@ pub(crate) struct Membership {
 struct ConnectedMember {
     slot: Slot,
     path: PathInfo,
+    is_relayed: bool,
     /// Time of the last response or application data.
     last_active: Instant,
     /// Time of the last ping from the member.
@@ -425,6 +434,7 @@ impl Membership {
             probes: Vec::new(),
             urgent_probes: VecDeque::new(),
             forwarded_probes: Vec::new(),
+            searches: Searches::default(),
             own_relays: Vec::new(),
             ranked_relays: Vec::new(),
             ranked_at: None,
@@ -699,6 +709,7 @@ impl Membership {
                     self.apply_alive(from, incarnation, None, from, now);
                 }
                 self.on_ack(from, seq, incarnation, now);
+                self.on_search_ack(from, seq);
                 if let Some(departure) = &mut self.departure {
                     departure.on_ack(from, seq);
                 }
@@ -765,6 +776,7 @@ impl Membership {
             let peer = ConnectedMember {
                 slot,
                 path,
+                is_relayed: false,
                 last_active: now,
                 last_ping: None,
                 last_sync: None,

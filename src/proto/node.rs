@@ -25,7 +25,8 @@
 //! | the neighbours have changed | the same event |
 //! | a member was superseded | the old generation is gone, then the new one is live |
 //!
-//! Membership and the directory do not learn of sessions with hidden nodes. [`nat`] adds relays and hole punching.
+//! Membership and the directory do not learn of sessions with hidden nodes. [`nat`] adds relays and hole punching, and
+//! [`fallback`] uses relays for failed paths.
 //!
 //! The outputs of the directory precede the membership event. An application that handles the death of a member
 //! therefore no longer finds the names of that member.
@@ -33,6 +34,7 @@
 //! Outputs must be executed in order.
 
 pub(crate) mod directory;
+pub(crate) mod fallback;
 pub(crate) mod nat;
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
@@ -42,6 +44,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 
 use self::directory::{Directory, MemberRemoval};
+use self::fallback::Fallback;
 use self::nat::NatPaths;
 use super::membership::{
     self, DisconnectKind, Member, MemberChange, Membership, PacketPriority, Params, PathInfo, Profile, Transport,
@@ -66,6 +69,8 @@ pub(crate) struct Setup {
     pub(crate) params: Params,
     pub(crate) directory: directory::DirectorySetup,
     pub(crate) hole_punching: bool,
+    /// Whether relays replace failed paths.
+    pub(crate) has_fallback: bool,
     pub(crate) connect_timeout: Duration,
     /// Seed of the random number generator.
     pub(crate) seed: u64,
@@ -105,6 +110,7 @@ pub(crate) enum Input {
     /// Input for membership that has no variant above, and does not come from the sessions.
     Member(membership::Input),
     Nat(nat::Input),
+    Fallback(fallback::Input),
     /// Input for the directory, from handles and connections.
     Directory(directory::Input),
 }
@@ -154,6 +160,7 @@ pub(crate) struct Node {
     call_backs: CallBacks,
     punching: HolePunching,
     nat: NatPaths,
+    fallback: Fallback,
     directory: Directory,
     /// Peer of each open session.
     peers: HashMap<SessionId, ConnectedPeer>,
@@ -190,7 +197,18 @@ impl ConnectedPeer {
 
 impl Node {
     pub(crate) fn new(setup: Setup, now: Instant) -> Self {
-        let Setup { id, fingerprint, limits, profile, params, directory, hole_punching, connect_timeout, seed } = setup;
+        let Setup {
+            id,
+            fingerprint,
+            limits,
+            profile,
+            params,
+            directory,
+            hole_punching,
+            has_fallback,
+            connect_timeout,
+            seed,
+        } = setup;
         let mut rng = fastrand::Rng::with_seed(seed);
         let name = id.name().clone();
         let sessions = Sessions::new(id.clone(), fingerprint, limits, rng.u64(..));
@@ -206,6 +224,7 @@ impl Node {
             call_backs,
             punching,
             nat: NatPaths::default(),
+            fallback: Fallback::new(has_fallback),
             directory,
             peers: HashMap::new(),
             hidden: BTreeSet::new(),
@@ -241,6 +260,11 @@ impl Node {
         self.sessions.fingerprint_of(node)
     }
 
+    /// Returns whether the session with a peer has a connection, which may be closing.
+    fn is_connected(&self, peer: &NodeName) -> bool {
+        self.sessions.session_of(peer).is_some_and(|session| self.connected.contains(&session))
+    }
+
     pub(crate) fn membership(&self) -> &Membership {
         &self.membership
     }
@@ -261,7 +285,8 @@ impl Node {
         let sessions = self.sessions.poll_timeout();
         let membership = self.membership.poll_timeout();
         let timeouts = [sessions, membership, self.call_backs.poll_timeout(), self.directory.poll_timeout()];
-        timeouts.into_iter().chain([self.punching.poll_timeout(), self.nat.next_check]).flatten().min()
+        let of_paths = [self.punching.poll_timeout(), self.nat.next_check, self.fallback.poll_timeout()];
+        timeouts.into_iter().chain(of_paths).flatten().min()
     }
 
     /// Returns the peers whose [`membership::Input::PeerActive`] is required before [`Node::handle_timeout`].
@@ -290,6 +315,7 @@ impl Node {
             self.settle(now);
         }
         self.punching.handle_timeout(now);
+        self.handle_fallback_timeout(now);
         self.settle(now);
         if self.nat.next_check.is_some_and(|due| due <= now) {
             self.check_paths(now);
@@ -304,7 +330,8 @@ impl Node {
                 if let Some(is_outbound_only) = membership.is_outbound_only(&peer).filter(|_| peer != self.name) {
                     sessions.set_outbound_only(&peer, is_outbound_only, now);
                 }
-                sessions.handle(sessions::Input::Connect { peer, urgent }, now);
+                sessions.handle(sessions::Input::Connect { peer: peer.clone(), urgent }, now);
+                self.on_connection_wanted(&peer, now);
             }
             Input::HelloReceived { connection, peer, .. }
                 if peer.purpose != Purpose::Hidden
@@ -344,6 +371,7 @@ impl Node {
             Input::Session(input) => sessions.handle(input, now),
             Input::Member(input) => membership.handle(input, now),
             Input::Nat(input) => self.on_nat_input(input, now),
+            Input::Fallback(input) => self.on_fallback_input(input, now),
             Input::Directory(input) => self.directory.handle(input, now),
         }
         self.settle(now);
@@ -388,6 +416,9 @@ impl Node {
     fn on_session_output(&mut self, output: sessions::Output, now: Instant) {
         if let sessions::Output::Reject { connection, .. } = &output {
             self.joining.remove(connection);
+        }
+        if let sessions::Output::DialFailed { peer, .. } = &output {
+            self.fallback.on_dial_failed(peer);
         }
         let peer_of = |session| self.peers.get(session).map(|peer: &ConnectedPeer| peer.id.clone());
         let relaying = match &output {
@@ -472,6 +503,7 @@ impl Node {
             membership::Output::Dial { peer } => {
                 return self.sessions.handle(sessions::Input::Connect { peer, urgent: true }, now);
             }
+            membership::Output::Reached { member, relay } => return self.on_reached(member, relay, now),
             membership::Output::Event(event) => {
                 // End the session first, so that handlers of the event find no session with the dead member.
                 let ended = match &event {
@@ -538,6 +570,7 @@ impl Node {
             self.sessions.set_outbound_only(member.id.name(), member.outbound_only, now);
         }
         if let Some((node, how)) = gone.filter(|(node, _)| *node.name() != self.name) {
+            self.fallback.forget(node.name());
             self.notify_directory(directory::Input::Gone { node: node.clone(), how }, now);
         }
         if let Some(member) = live.filter(|member| *member.id.name() != self.name) {

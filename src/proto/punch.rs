@@ -48,7 +48,7 @@ const MIN_RTT: Duration = Duration::from_millis(40);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum RelayReason {
-    /// Hole punching is in progress, or waits because the number of attempts is limited.
+    /// A direct dial or hole punching is in progress, or waits because the number of attempts is limited.
     Pending,
     /// [`RelayConfig::hole_punching`](crate::config::RelayConfig::hole_punching) is off on this node.
     Disabled,
@@ -61,6 +61,9 @@ pub enum RelayReason {
     /// The peer did not respond at its addresses. A hard NAT has this effect too if the cluster has only one relay,
     /// because two are needed to detect it. The attempt is repeated after 1, 5 and then every 30 minutes.
     PunchFailed,
+    /// The peer accepts connections, but the dials of this node fail.
+    /// [`HealthIssue::Relayed`](crate::membership::HealthIssue::Relayed) has their error.
+    DialFailed,
 }
 
 impl fmt::Display for RelayReason {
@@ -72,6 +75,8 @@ impl fmt::Display for RelayReason {
             Self::PeerHardNat => "the NAT of the peer uses another port for each destination",
             Self::NoAddress => "the peer has another IP version, or its hole punching is off",
             Self::PunchFailed => "a NAT or firewall dropped the direct packets",
+            // The tool compares this text.
+            Self::DialFailed => "direct dials fail",
         })
     }
 }

@@ -106,7 +106,7 @@ pub(crate) enum Input {
         check: LivenessCheckId,
         alive: bool,
     },
-    /// These relays can forward packets to a peer that cannot be dialled.
+    /// These relays can forward packets to a peer. A direct dial continues meanwhile.
     ConnectRelayed {
         peer: NodeId,
         relays: Vec<NodeName>,
@@ -122,6 +122,10 @@ pub(crate) enum Input {
     Upgrade {
         peer: NodeName,
         candidates: Candidates,
+    },
+    /// Like [`Input::Upgrade`], with the name of the peer.
+    Redial {
+        peer: NodeName,
     },
     /// Other nodes report that this generation has ended. A connection that is being established may disprove it.
     GenerationEnded {
@@ -282,7 +286,7 @@ struct ConnectionRecord {
     is_outdated: bool,
     /// The packets pass through a relay.
     is_relayed: bool,
-    /// The dial goes to addresses behind a NAT. Its failure does not count, and no other dial waits for it.
+    /// The dial may replace a relayed connection. Its failure does not count, and no other dial waits for it.
     is_optional: bool,
 }
 
@@ -419,7 +423,8 @@ impl Sessions {
             Input::ConnectRelayed { peer, relays } => self.connect_relayed(peer, relays),
             Input::Disconnect { peer } => self.disconnect(&peer),
             Input::Outdated { connection } => self.on_outdated(connection, now),
-            Input::Upgrade { peer, candidates } => self.upgrade(peer, candidates),
+            Input::Upgrade { peer, candidates } => self.upgrade(peer, Some(candidates)),
+            Input::Redial { peer } => self.upgrade(peer, None),
             Input::GenerationEnded { node, reason } => self.on_generation_ended(&node, reason),
             Input::Shutdown => self.shutdown(),
         }
@@ -543,10 +548,12 @@ impl Sessions {
         self.outputs.push_back(Output::Dial { connection, peer, counters });
     }
 
-    fn upgrade(&mut self, peer: NodeName, candidates: Candidates) {
+    fn upgrade(&mut self, peer: NodeName, candidates: Option<Candidates>) {
         let connection = ConnectionId(self.allocate_id());
         let Some(record) = self.peers.get_mut(&peer) else { return };
-        if self.is_stopping || !record.connections.iter().any(|connection| connection.state == State::Up) {
+        // Dials with a long timeout must leave room for the connections of the peer.
+        let has_room = record.connections.len() < MAX_CONNECTIONS / 2;
+        if self.is_stopping || !has_room || !record.connections.iter().any(|connection| connection.state == State::Up) {
             return;
         }
         record
@@ -554,18 +561,23 @@ impl Sessions {
             .push(ConnectionRecord { is_optional: true, ..ConnectionRecord::new(connection, true, State::Dialling) });
         let counters = record.counters();
         self.connections.insert(connection, peer.clone());
-        self.outputs.push_back(Output::DialCandidates { connection, peer, counters, candidates });
+        self.outputs.push_back(match candidates {
+            Some(candidates) => Output::DialCandidates { connection, peer, counters, candidates },
+            None => Output::Dial { connection, peer, counters },
+        });
     }
 
     fn connect_relayed(&mut self, peer: NodeId, relays: Vec<NodeName>) {
         let connection = ConnectionId(self.allocate_id());
         let is_stopping = self.is_stopping;
         let record = self.record_mut(peer.name());
-        if is_stopping || record.connections.iter().any(|connection| !connection.needs_replacement()) {
+        let is_direct_dial = |other: &ConnectionRecord| other.state == State::Dialling && !other.is_relayed;
+        if is_stopping || !record.connections.iter().all(|other| other.needs_replacement() || is_direct_dial(other)) {
             return;
         }
         record.is_dial_requested = true;
-        record.connections.push(ConnectionRecord::new(connection, true, State::Dialling));
+        let dial = ConnectionRecord::new(connection, true, State::Dialling);
+        record.connections.push(ConnectionRecord { is_relayed: true, ..dial });
         let counters = record.counters();
         self.connections.insert(connection, peer.name().clone());
         self.outputs.push_back(Output::DialRelayed { connection, peer, counters, relays });

@@ -128,6 +128,20 @@ pub(crate) enum ConnectionCommand {
         check: LivenessCheckId,
         alive: bool,
     },
+    Path(PathCommand),
+}
+
+/// A finding about the path to a peer.
+#[derive(Debug)]
+pub(crate) enum PathCommand {
+    /// A direct dial has no response so far.
+    Overdue { peer: NodeName, waited: Duration },
+    /// A direct dial has found no path. The response says whether a relay may help its callers.
+    Failed { peer: NodeName, error: ConnectError, is_searching: oneshot::Sender<bool> },
+    /// A dial has failed for a reason that a relay would not change.
+    Rejected { peer: NodeName, error: ConnectError },
+    /// A connection gets no acknowledgements.
+    Unresponsive { peer: NodeName },
 }
 
 /// Command for connections to relays, and for connections through them.

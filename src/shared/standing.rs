@@ -10,6 +10,7 @@ use super::commands::SessionCommand;
 use crate::error::{ConnectError, SendError};
 use crate::id::{NodeId, NodeName};
 use crate::proto::balance::Standing;
+use crate::session::Session;
 use crate::transport::path::acks::{Delivery, MIN_STALL};
 
 /// A call checks its path at this part of its age, from [`MIN_STALL`] to [`MAX_CHECK_INTERVAL`], so that quiet streams
@@ -23,14 +24,20 @@ impl Shared {
         let is_suspected = self.members.is_suspected(node.name());
         let Some(session) = self.session(node.name()) else {
             let (load, streams) = if self.is_own(node) { self.methods.local_calls() } else { (0, 0) };
-            return Standing { is_doubtful: is_suspected, load, streams };
+            return Standing { is_doubtful: is_suspected, is_relayed: false, load, streams };
         };
         let is_stalled = || session.connection().is_some_and(|it| it.transport().delivery(now) == Delivery::Stalled);
         Standing {
             is_doubtful: is_suspected || is_stalled(),
+            is_relayed: self.expects_direct_path(&session) && session.is_relayed(),
             load: session.calls().waiting(),
             streams: session.calls().streams(),
         }
+    }
+
+    /// Returns whether a relay stands in for a failed path if this session uses one. Between two NATs, a relay is normal.
+    pub(crate) fn expects_direct_path(&self, session: &Session) -> bool {
+        self.has_fallback && !(self.flags.not_dialable && session.peer_flags.not_dialable)
     }
 
     /// Returns whether a request to a node would leave at once. If `is_wary`, the node must also have just sent data.

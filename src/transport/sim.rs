@@ -190,7 +190,7 @@ impl Network {
     ///
     /// A datagram is dropped if the cut exists when it is sent or when it arrives. Datagrams in flight are therefore
     /// dropped too, unless the cut is healed before they arrive. Datagrams that have reached the receiving socket are
-    /// still delivered.
+    /// still delivered. See also [`relay_around_cuts`](Self::relay_around_cuts).
     pub fn cut(&self, a: IpAddr, b: IpAddr) {
         self.set_cut(&[(a, b), (b, a)], true);
     }
@@ -274,6 +274,18 @@ impl Network {
 
     pub(crate) fn reports_closed_ports(&self) -> bool {
         self.lock().reports_closed_ports
+    }
+
+    /// Lets two members whose direct path fails communicate through a third one, as they do on a real network. Without
+    /// this, the calls across a [`cut`](Self::cut) fail, and only outbound-only nodes use relays.
+    ///
+    /// Applies to all private networks and the outer network, and to the nodes that start afterwards.
+    pub fn relay_around_cuts(&self) {
+        self.lock().relays_around_cuts = true;
+    }
+
+    pub(crate) fn relays_around_cuts(&self) -> bool {
+        self.lock().relays_around_cuts
     }
 
     /// Responds to the next `count` checks of a host with a report, although the port is open.

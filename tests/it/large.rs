@@ -29,7 +29,7 @@ fn connections(node: &Node) -> usize {
 impl Cluster {
     /// Starts all nodes together. With `has_nats`, each fourth one is behind a NAT.
     async fn start(seed: u64, has_nats: bool) -> Self {
-        let world = World::new(seed);
+        let world = World::with_fallback(seed);
         world.network.report_closed_ports();
         Self::start_in(world, has_nats).await
     }
@@ -134,7 +134,7 @@ async fn cost_of_a_node_does_not_grow_with_the_cluster() {
 
 #[tokio::test(start_paused = true)]
 async fn steady_changes_in_a_scope_keep_few_connections_open() {
-    let world = World::new(4);
+    let world = World::with_fallback(4);
     world.network.set_conditions(Conditions::default().latency(millis(1)));
     let mut nodes = vec![world.builder("n", 1).scope("eu").start().await.unwrap()];
     for host in 2..=SIZE {
@@ -190,7 +190,7 @@ async fn members_behind_nats_receive_all_changes_and_are_probed() {
 #[ignore = "takes long; `.ci/long` runs it"]
 async fn nodes_find_each_other_in_a_scope_without_arbiters() {
     for seed in seeds(5..6) {
-        let world = World::new(seed);
+        let world = World::with_fallback(seed);
         world.network.set_conditions(Conditions::default().latency(millis(1)));
         let mut nodes = kit::start_cluster((1..=30).map(|host| world.builder("n", host))).await;
         let first = nodes[0].name().clone();
@@ -232,7 +232,7 @@ async fn nodes_find_each_other_in_a_scope_without_arbiters() {
 async fn shut_down_together(seed: u64, staying: usize, period: Duration, has_nats: bool) {
     const ECHO: Method<u64, u64> = Method::new("echo");
     let case = format!("seed {seed}, {staying} stay, {period:?}, NATs: {has_nats}");
-    let mut cluster = Cluster::start_in(World::new(seed), has_nats).await;
+    let mut cluster = Cluster::start_in(World::with_fallback(seed), has_nats).await;
     for node in cluster.nodes() {
         node.handle(ECHO, |n| async move { n }).unwrap();
     }

@@ -18,6 +18,7 @@ mod call_outcomes;
 mod calls;
 #[cfg(feature = "slow")]
 mod churn;
+mod cut_pairs;
 mod drain_hooks;
 mod election;
 mod error_causes;

@@ -24,7 +24,7 @@ async fn churn(world: &World, seed: &Node, kind: Kind, interval: Duration) {
 
 /// Returns the time until the other servers and a lasting client have declared a frozen server dead.
 async fn detection_time(seed: u64, servers: u8, kind: Kind, interval: Duration) -> Duration {
-    let world = World::new(seed);
+    let world = World::with_fallback(seed);
     let mut observers = world.cluster(servers).await;
     let frozen = observers.pop().unwrap();
     observers.push(kind(world.builder("lasting", 100)).join(frozen.name()).start().await.unwrap());
@@ -67,7 +67,7 @@ async fn frozen_server_is_detected_while_outbound_only_nodes_vanish() {
 #[tokio::test(start_paused = true)]
 async fn frozen_server_is_detected_beside_clients_on_poor_links() {
     for seed in kit::test_env::seeds(1..4) {
-        let world = World::new(seed);
+        let world = World::with_fallback(seed);
         let servers = world.cluster(3).await;
         let path = Conditions::default().latency(millis(700)).loss(0.3);
         let mut clients = Vec::new();

@@ -35,6 +35,13 @@ impl World {
         Self { network: Network::new(seed), cookie: Cookie::generate() }
     }
 
+    /// Like [`World::new`], but members use relays for failed paths, as on a real network.
+    pub fn with_fallback(seed: u64) -> Self {
+        let world = Self::new(seed);
+        world.network.relay_around_cuts();
+        world
+    }
+
     pub fn builder(&self, name: &str, host: u8) -> NodeBuilder {
         self.builder_on(&self.network.host(ip(host)), name)
     }

@@ -86,8 +86,8 @@ pub enum HealthIssue {
     /// This node has no room for some names or group memberships of other nodes. They are missing here, and such a name
     /// may be granted again. See [`RegistryConfig::max_entries`](crate::config::RegistryConfig::max_entries).
     RegistryFull,
-    /// Other members cannot dial this node, neither by its name nor at an advertised address. Their calls fail unless
-    /// this node has dialled them. The name may be the hostname or the private address of a container: see
+    /// Other members cannot dial this node, neither by its name nor at an advertised address. Their calls need a relay
+    /// unless this node has dialled them. The name may be the hostname or the private address of a container: see
     /// [`local_ip_toward`](crate::node::local_ip_toward).
     ///
     /// The node asks one connected member every 20 s, and reports the third failure in a row. The first success ends
@@ -121,6 +121,15 @@ pub enum HealthIssue {
         /// The cause.
         reason: String,
     },
+    /// This node cannot dial a member that accepts connections, so a third member relays their packets. Check the firewalls
+    /// and routes between the two hosts. The issue ends with the relayed connection.
+    #[non_exhaustive]
+    Relayed {
+        /// The member.
+        peer: NodeId,
+        /// Error of the last direct dial.
+        error: ConnectError,
+    },
 }
 
 impl fmt::Display for HealthIssue {
@@ -132,6 +141,9 @@ impl fmt::Display for HealthIssue {
             Self::NoGate { error: Some(error) } => write!(f, "not connected to a gate: {}", error.with_cause()),
             Self::Revocations { reason } => write!(f, "no current list of revocations: {reason}"),
             Self::Stalled { subject, reason } => write!(f, "{subject} is waiting: {reason}"),
+            Self::Relayed { peer, error } => {
+                write!(f, "{} is reachable only through a relay: {}", peer.name(), error.with_cause())
+            }
             Self::Left => f.write_str("the node has left the cluster"),
             Self::Suspected(nodes) => write!(f, "suspected members: {}", names(nodes)),
             Self::Died(nodes) => write!(f, "members declared dead within the last minute: {}", names(nodes)),
@@ -187,12 +199,15 @@ pub(crate) fn health(shared: &Shared) -> Health {
         shared.names.status().lacks_entries.then_some(HealthIssue::RegistryFull),
         shared.members.unreachable().map(|Unreachable { peer, reason }| HealthIssue::Unreachable { peer, reason }),
     ];
+    let relayed = sessions.iter().filter_map(|session| {
+        session.path_failure().map(|error| HealthIssue::Relayed { peer: session.peer.clone(), error })
+    });
     assess(
         shared.members.health_check(DEATH_REPORT_TIME),
         connected_but_dead,
         shared.members.score(),
         config.max_health_score,
-        other_issues.into_iter().flatten().chain(stalls(shared)),
+        other_issues.into_iter().flatten().chain(relayed).chain(stalls(shared)),
     )
 }
 

@@ -277,7 +277,7 @@ fn doubtful_and_loaded_members_lose() {
         balancer.select(members, Some, standing, None, now, &mut |_| 0).copied()
     };
     let (doubtful, loaded) =
-        (Standing { is_doubtful: true, load: 0, streams: 0 }, Standing { is_doubtful: false, load: 1, streams: 0 });
+        (Standing { is_doubtful: true, ..Standing::default() }, Standing { load: 1, ..Standing::default() });
     assert_eq!(
         [Standing::default(), doubtful, loaded].map(|of_a| select(&['a', 'b'], of_a)),
         ['a', 'b', 'b'].map(Some)

@@ -203,7 +203,9 @@ fn relayed_connection_is_used_if_requester_cannot_be_dialled() {
             assert_eq!(world.outputs(), [dial(HIDDEN, A, false)]);
             world.wait();
         }
-        let [(node, Output::OpenRelays { relay, response })] = &world.outputs()[..] else { panic!("no relayed dial") };
+        let [(node, Output::OpenRelays { relay, response, .. })] = &world.outputs()[..] else {
+            panic!("no relayed dial")
+        };
         assert_eq!((node, relay), (&id(HIDDEN), &id(S)));
         world.receive(id(HIDDEN), &id(S), response.clone());
         world.deliver();

@@ -250,6 +250,7 @@ impl Membership {
                 let target = probe.target;
                 self.apply_alive(target, incarnation, None, from, now);
                 self.probe_succeeded(index, now);
+                self.report_reached(target, from);
             }
             return;
         }
@@ -415,6 +416,7 @@ impl Membership {
         helpers.retain(|slot| self.table.get(*slot).is_some_and(|record| record.is_live()));
         // Only its relays are connected to an outbound-only member.
         let mut chosen = if self.is_dialable(target) { Vec::new() } else { self.connected_relays(target) };
+        chosen.extend(self.preferred_relay().filter(|relay| *relay != target && !chosen.contains(relay)));
         chosen.truncate(self.params.indirect_probes);
         helpers.retain(|slot| !chosen.contains(slot));
         let (servers, clients): (Vec<_>, Vec<_>) = helpers.into_iter().partition(|slot| self.is_server(*slot));

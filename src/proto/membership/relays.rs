@@ -128,14 +128,16 @@ impl Membership {
         relays
     }
 
-    /// Opens the missing connections to the relays of an outbound-only node. A member that this node cannot reach is
+    /// Opens the missing connections to the relays of an outbound-only node. A member that this node cannot reach directly is
     /// replaced by the next one.
     pub(crate) fn connect_relays(&mut self) {
         if self.has_left || self.is_dialable(self.own) || self.unreachable.len() >= MAX_UNREACHABLE {
             return;
         }
         let mut relays: Vec<_> = self.ranked_relays().iter().map(|relay| relay.name().clone()).collect();
-        relays.retain(|relay| self.table.by_name(relay).is_some_and(|slot| !self.unreachable.contains(&slot)));
+        let is_relayed = |slot| self.peer(slot).is_some_and(|peer| peer.is_relayed);
+        let is_usable = |slot| !self.unreachable.contains(&slot) && !is_relayed(slot);
+        relays.retain(|relay| self.table.by_name(relay).is_some_and(is_usable));
         relays.truncate(self.params.kept_connections);
         for relay in &relays {
             if let Some(slot) = self.table.by_name(relay).filter(|slot| self.peer(*slot).is_none()) {

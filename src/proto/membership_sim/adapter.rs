@@ -235,7 +235,9 @@ impl Machine for MembershipMachine {
             // The process is the same, even if its generation was raised.
             Output::GenerationRaised { id } => SimOutput::GenerationRaised { generation: sim_id(&id).generation },
             Output::LeaveSent => SimOutput::LeaveSent,
-            Output::RelaysChanged | Output::CheckPort(_) | Output::ProcessEnded(_) => return self.poll_output(),
+            Output::RelaysChanged | Output::Reached { .. } | Output::CheckPort(_) | Output::ProcessEnded(_) => {
+                return self.poll_output();
+            }
         })
     }
 

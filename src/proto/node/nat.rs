@@ -13,7 +13,7 @@ use crate::identity::HandshakeRole;
 use crate::proto::sessions::{self, Candidates};
 use crate::proto::{callback, punch};
 use crate::wire::membership::ShortId;
-use crate::wire::{ControlFrame, RelayMode};
+use crate::wire::{ControlFrame, RelayMode, RelayStatus};
 
 /// Interval at which a node with relayed or punched connections pings one of its relays, which reports a change of the
 /// public address. Until then, such a change interrupts these connections.
@@ -25,6 +25,9 @@ const STANDBY_RELAYS: usize = 2;
 /// Number of relays that are asked for a connection: twice the default of `kept_connections`, because an outbound-only
 /// node may not reach all of its relays. `Membership::ranked_relays` must have room for this number.
 const RELAYS_ASKED: usize = 6;
+
+/// Number of further relays that are asked, if this node is connected to them.
+const REPLACEMENTS_ASKED: usize = 16;
 
 #[derive(Debug)]
 pub(crate) enum Input {
@@ -42,6 +45,8 @@ pub(crate) enum Input {
     Frame { sender: NodeId, source: SocketAddr, frame: ControlFrame },
     /// Response to [`Output::CheckPath`]: nothing arrives. [`Output::OpenDetour`] follows if a relay helps.
     PathFailed { peer: NodeName },
+    /// Response to [`Output::CheckPath`]: neither node has needed the detour for a while.
+    PathWorks { peer: NodeName },
     /// Response to [`Output::CheckAddress`]: the connection has another address.
     PeerMoved { peer: NodeName, address: SocketAddr, rtt: Duration },
     /// Response to [`Output::ExpireDetours`]: some expire later.
@@ -56,7 +61,11 @@ pub(crate) enum Output {
     Ping { peer: NodeName },
     /// Open relay connections to these nodes, then send the response.
     OpenRelays { relays: Vec<NodeName>, to: NodeId, response: ControlFrame },
-    /// Open relay connections to these nodes, for the packets of the direct connection to the peer.
+    /// Check whether the connection to the peer gets no acknowledgements, although this relay reaches the peer.
+    ConfirmFailure { peer: NodeId, relay: NodeId },
+    /// Treat the direct path to the peer as failed, until a packet arrives on it.
+    StartDetour { peer: NodeId },
+    /// Open relay connections to these nodes, for the packets of all connections to the peer.
     OpenDetour { peer: NodeId, relays: Vec<NodeName> },
     /// Open a relay connection to this node, for the packets of the relayed connection to the peer.
     OpenStandby { peer: NodeId, relay: NodeName },
@@ -72,7 +81,7 @@ pub(crate) enum Output {
     Report { peer: NodeName, report: punch::Report },
 }
 
-/// The relayed and punched connections of a node.
+/// The connections of a node that are relayed, punched, or on a detour.
 #[derive(Debug, Default)]
 pub(super) struct NatPaths {
     paths: BTreeMap<NodeName, Path>,
@@ -89,34 +98,50 @@ pub(super) struct NatPaths {
 struct Path {
     peer: NodeId,
     kind: PathKind,
-    /// Role of this node in the connection.
-    role: HandshakeRole,
 }
 
+/// Kind of a path, with the role of this node in its connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum PathKind {
-    Relayed,
-    Punched,
+    Relayed(HandshakeRole),
+    Punched(HandshakeRole),
+    /// An ordinary direct path, while it fails.
+    Detoured,
+}
+
+impl NatPaths {
+    fn kind(&self, peer: &NodeName) -> Option<PathKind> {
+        self.paths.get(peer).map(|path| path.kind)
+    }
+
+    fn is_punched(&self, peer: &NodeName) -> bool {
+        matches!(self.kind(peer), Some(PathKind::Punched(_)))
+    }
 }
 
 impl Node {
-    fn emit(&mut self, output: Output) {
+    pub(super) fn emit(&mut self, output: Output) {
         self.outputs.push_back(super::Output::Nat(output));
     }
 
     pub(super) fn on_nat_input(&mut self, input: Input, now: Instant) {
         match input {
             Input::Relayed { peer, role, rtt, local } => {
-                self.punching.handle(peer.name(), punch::Input::Relayed { rtt, local }, now);
-                self.add_path(Path { peer, kind: PathKind::Relayed, role }, now);
+                if !self.is_dialable(&self.name) || !self.is_dialable(peer.name()) {
+                    self.punching.handle(peer.name(), punch::Input::Relayed { rtt, local }, now);
+                }
+                self.on_relayed(peer.name(), now);
+                self.add_path(Path { peer, kind: PathKind::Relayed(role) }, now);
             }
             Input::Punched { peer, role } => {
                 self.punching.handle(peer.name(), punch::Input::Direct, now);
-                self.add_path(Path { peer, kind: PathKind::Punched, role }, now);
+                self.add_path(Path { peer, kind: PathKind::Punched(role) }, now);
             }
             Input::Direct { peer } => {
                 self.punching.handle(&peer, punch::Input::Direct, now);
                 self.nat.paths.remove(&peer);
+                self.fallback.forget(&peer);
+                self.membership.set_relayed(&peer, false);
             }
             Input::Disconnected { peer } => {
                 self.punching.handle(&peer, punch::Input::Disconnected, now);
@@ -124,7 +149,12 @@ impl Node {
             }
             Input::Observed { observer, address } => _ = self.punching.observe(&observer, address),
             Input::Frame { sender, source, frame } => self.on_nat_frame(sender, source, frame, now),
-            Input::PathFailed { peer } => _ = self.call_back(&peer, now),
+            Input::PathFailed { peer } if self.nat.is_punched(&peer) => _ = self.call_back(&peer, now),
+            Input::PathWorks { peer } if self.nat.kind(&peer) == Some(PathKind::Detoured) => {
+                self.nat.paths.remove(&peer);
+                self.membership.set_relayed(&peer, false);
+            }
+            Input::PathFailed { .. } | Input::PathWorks { .. } => {}
             Input::PeerMoved { peer, address, rtt } => {
                 self.punching.handle(&peer, punch::Input::AddressChanged { address, rtt }, now);
             }
@@ -137,6 +167,16 @@ impl Node {
         self.emit(Output::CheckPath { peer: path.peer.clone() });
         self.nat.paths.insert(path.peer.name().clone(), path);
         self.nat.next_check.get_or_insert(now + CHECK_INTERVAL);
+    }
+
+    /// Lets an ordinary direct connection take a detour, because one of its nodes has found that its path fails.
+    pub(super) fn start_detour(&mut self, peer: &NodeId, now: Instant) {
+        let is_direct = self.nat.kind(peer.name()).is_none_or(|kind| kind == PathKind::Detoured);
+        if is_direct && self.is_connected(peer.name()) && self.may_fall_back(peer.name()) {
+            self.membership.set_relayed(peer.name(), true);
+            self.emit(Output::StartDetour { peer: peer.clone() });
+            self.add_path(Path { peer: peer.clone(), kind: PathKind::Detoured }, now);
+        }
     }
 
     /// Checks all paths, and asks the next relay for the public address of this node.
@@ -165,18 +205,18 @@ impl Node {
     }
 
     fn on_nat_frame(&mut self, sender: NodeId, source: SocketAddr, frame: ControlFrame, now: Instant) {
-        let own = || ShortId::of(self.membership.id());
+        let own = ShortId::of(self.membership.id());
         match frame {
             ControlFrame::Candidates { is_hard_nat, addresses } => {
                 self.punching.handle(sender.name(), punch::Input::Candidates { is_hard_nat, addresses }, now);
             }
             ControlFrame::Sync => self.punching.handle(sender.name(), punch::Input::Sync, now),
             ControlFrame::ObservedAddress { address } => self.on_observed_address(sender.name(), address, now),
-            ControlFrame::AddressChanged { from, to, address } if to == own() => {
+            ControlFrame::AddressChanged { from, to, address } if to == own => {
                 // Only a relay of this node can report a new address, and only for a punched connection.
                 if self.membership.own_relays().contains(sender.name())
                     && let Some((peer, _)) = self.membership.live_member(from)
-                    && self.nat.paths.get(peer.name()).is_some_and(|path| path.kind == PathKind::Punched)
+                    && self.nat.is_punched(peer.name())
                 {
                     self.emit(Output::CheckAddress { peer, address });
                 }
@@ -185,16 +225,35 @@ impl Node {
             ControlFrame::AddressChanged { from, to, .. } => {
                 self.on_relay_frame(sender, from, ControlFrame::AddressChanged { from, to, address: source }, now);
             }
-            // A node to which this one has a relay connection can interrupt its relayed connections. Therefore only its
-            // relays can request one, and not every member.
             ControlFrame::RelayRequest { to, mode: RelayMode::Relay, .. }
-                if to == own()
-                    && !self.membership.ranked_relays().iter().take(RELAYS_ASKED).any(|relay| *relay == sender) => {}
+                if to == own && !self.accepts_relay(&sender) => {}
+            ControlFrame::RelayRequest { from, to, mode: RelayMode::Relay }
+                if to != own && (self.is_behind_relay(from) || self.is_behind_relay(to)) =>
+            {
+                let frame = ControlFrame::RelayResponse { from: to, to: from, status: RelayStatus::NotConnected };
+                self.emit(Output::Send { to: sender, frame });
+            }
             ControlFrame::RelayRequest { from, .. } | ControlFrame::RelayResponse { from, .. } => {
                 self.on_relay_frame(sender, from, frame, now);
             }
             _ => {}
         }
+    }
+
+    /// Returns whether a member may make this node open a relay connection to it. Such a member can disturb relayed
+    /// connections, so a node that depends on them accepts only its own relays.
+    fn accepts_relay(&mut self, member: &NodeId) -> bool {
+        if self.fallback.is_enabled && self.is_dialable(&self.name) {
+            return self.membership.is_direct_relay(member);
+        }
+        let is_ranked = self.membership.ranked_relays().iter().take(RELAYS_ASKED).any(|relay| relay == member);
+        is_ranked || self.membership.own_relays().contains(member.name())
+    }
+
+    /// Returns whether a member is connected only through a relay, and therefore cannot use this node as one.
+    fn is_behind_relay(&self, member: ShortId) -> bool {
+        let kind = self.membership.live_member(member).and_then(|(member, _)| self.nat.kind(member.name()));
+        matches!(kind, Some(PathKind::Relayed(_) | PathKind::Detoured))
     }
 
     fn on_relay_frame(&mut self, sender: NodeId, origin: ShortId, frame: ControlFrame, now: Instant) {
@@ -216,7 +275,7 @@ impl Node {
         self.nat.next_check = Some(now + CHECK_INTERVAL);
         self.nat.has_announced = true;
         self.emit(Output::RefreshRelays);
-        let is_movable = |path: &&Path| path.kind == PathKind::Punched && path.role == HandshakeRole::Dialler;
+        let is_movable = |path: &&Path| path.kind == PathKind::Punched(HandshakeRole::Dialler);
         for Path { peer, .. } in self.nat.paths.values().filter(is_movable).cloned().collect::<Vec<_>>() {
             self.emit(Output::Ping { peer: peer.name().clone() });
             let relays = self.membership.relays_of(peer.name(), STANDBY_RELAYS);
@@ -234,11 +293,21 @@ impl Node {
         }
         let mut relays = self.membership.relays_of(peer, RELAYS_ASKED);
         relays.retain(|(relay, _)| *relay.name() != self.name);
-        let has_relays = !relays.is_empty();
-        if has_relays {
-            self.call_backs.handle(callback::Input::Connect { peer: member.id, relays }, now);
+        if self.fallback.is_enabled {
+            // The peer replaces the relays that it cannot reach.
+            let others = self.membership.direct_relays_for(peer).into_iter().map(|relay| (relay.clone(), true));
+            let others: Vec<_> = others.filter(|relay| !relays.contains(relay)).take(REPLACEMENTS_ASKED).collect();
+            relays.extend(others);
         }
-        has_relays
+        if relays.is_empty() {
+            return false;
+        }
+        let input = match self.fallback.lacks_path(peer) {
+            true => callback::Input::ConnectRelayed { peer: member.id, relays },
+            false => callback::Input::Connect { peer: member.id, relays },
+        };
+        self.call_backs.handle(input, now);
+        true
     }
 
     /// Returns the relays to which both ends of a relayed connection keep relay connections. `node` has accepted it.
@@ -248,11 +317,11 @@ impl Node {
     }
 
     /// Opens the missing relay connections of a relayed connection. The peer selects the same relays.
-    fn open_standby_relays(&mut self, Path { peer, kind, role }: &Path) {
-        let responder = match (kind, role) {
-            (PathKind::Punched, _) => return,
-            (PathKind::Relayed, HandshakeRole::Dialler) => peer.name(),
-            (PathKind::Relayed, HandshakeRole::Responder) => &self.name,
+    fn open_standby_relays(&mut self, Path { peer, kind }: &Path) {
+        let responder = match kind {
+            PathKind::Punched(_) | PathKind::Detoured => return,
+            PathKind::Relayed(HandshakeRole::Dialler) => peer.name(),
+            PathKind::Relayed(HandshakeRole::Responder) => &self.name,
         };
         for relay in self.standby_relays(responder) {
             if relay != self.name && relay != *peer.name() {
@@ -265,7 +334,7 @@ impl Node {
     /// follow, and both ends compute the same ones.
     fn forwarding_relays(&self, node: &NodeName, first: NodeName) -> Vec<NodeName> {
         let mut relays = self.standby_relays(node);
-        relays.retain(|relay| *relay != first);
+        relays.retain(|relay| *relay != first && *relay != self.name);
         relays.insert(0, first);
         relays
     }
@@ -278,13 +347,19 @@ impl Node {
             }
             callback::Output::DialRelayed { peer, relay } => {
                 let relays = self.forwarding_relays(peer.name(), relay);
-                if self.sessions.session_of(peer.name()).is_some_and(|session| self.connected.contains(&session)) {
+                if self.is_connected(peer.name()) {
                     self.emit(Output::OpenDetour { peer: peer.clone(), relays: relays.clone() });
                 }
                 self.sessions.handle(sessions::Input::ConnectRelayed { peer, relays }, now);
             }
-            callback::Output::OpenRelays { relay, response } => {
-                let relays = self.forwarding_relays(&self.name, relay.name().clone());
+            callback::Output::Bypass { peer, relay } => self.bypass(peer, relay, now),
+            callback::Output::OpenRelays { relay, requester, response } => {
+                // A requester whose path has failed may not reach the standby relays, so only this one justifies the response.
+                let relays = match self.may_fall_back(requester.name()) {
+                    true => vec![relay.name().clone()],
+                    false => self.forwarding_relays(&self.name, relay.name().clone()),
+                };
+                self.start_detour(&requester, now);
                 self.emit(Output::OpenRelays { relays, to: relay, response });
             }
             callback::Output::Failed { peer } => self.on_session_output(sessions::Output::NotDialable { peer }, now),

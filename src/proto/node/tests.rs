@@ -499,6 +499,7 @@ fn side_with(change: impl FnOnce(&mut Setup)) -> Side {
         params,
         directory,
         hole_punching: true,
+        has_fallback: true,
         connect_timeout: Duration::from_secs(5),
         seed: 1,
     };

@@ -1,4 +1,4 @@
-//! Detours: the packets of a punched connection pass through relays while its direct path fails.
+//! Detours: the packets of a direct connection pass through relays while its path fails.
 //!
 //! A session ends with a lost connection, because data in flight may be lost with it. A detour keeps the connection
 //! alive until the path works again, or until the connection has been closed gracefully. QUIC does not notice it: the
@@ -39,10 +39,12 @@ const REPLACE_DELAY: Duration = Duration::from_secs(5);
 /// Time for which a path is kept after its last check. The last packets of a closed connection need it.
 const PATH_RETENTION: Duration = Duration::from_secs(5);
 
-/// Result of the check of a punched connection.
+/// Result of the check of a direct connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PathState {
     Works,
+    /// Packets arrive, but the peer has reported within [`PATH_RETENTION`] that it is cut off.
+    PeerCutOff,
     /// Nothing arrives, so both nodes need connections to relays.
     Silent,
     /// Packets arrive only through relays.
@@ -51,7 +53,7 @@ pub(crate) enum PathState {
     Broken,
 }
 
-/// The punched paths of a node.
+/// The paths of a node that are punched, or have failed.
 #[derive(Debug, Default)]
 pub(crate) struct Detours {
     /// Whether there are paths. Without any, sockets skip the lock.
@@ -93,18 +95,33 @@ impl Path {
 }
 
 impl Detours {
-    /// Returns the state of the punched path to a peer. The path has a detour as long as it is checked regularly.
-    pub(crate) fn check(&self, peer: ShortId, address: SocketAddr, rtt: Duration, now: Instant) -> PathState {
+    /// Uses the detour of a path at once, because one of its directions has failed.
+    pub(crate) fn start(&self, peer: ShortId, address: SocketAddr, now: Instant) {
         let mut state = lock(&self.state);
+        let path = self.keep(&mut state, peer, address, now);
+        path.cut_off_since.get_or_insert(now);
+        path.peer_cut_off = Some(now);
+    }
+
+    /// Returns a path, which then stays for [`PATH_RETENTION`].
+    fn keep<'a>(&self, state: &'a mut State, peer: ShortId, address: SocketAddr, now: Instant) -> &'a mut Path {
         self.has_paths.store(true, Ordering::Relaxed);
         state.addresses.insert(peer, address);
         let path = state.paths.entry(address).or_insert_with(|| Path::new(peer, now));
         path.peer = peer;
         path.checked = now;
+        path
+    }
+
+    /// Returns the state of the path to a peer. The path has a detour as long as it is checked regularly.
+    pub(crate) fn check(&self, peer: ShortId, address: SocketAddr, rtt: Duration, now: Instant) -> PathState {
+        let mut state = lock(&self.state);
+        let path = self.keep(&mut state, peer, address, now);
         if path.unanswered.1.is_some_and(|since| since + MIN_SILENCE.max(3 * rtt) <= now) {
             path.cut_off_since.get_or_insert(now);
         }
         match (path.cut_off_since, path.last_detoured) {
+            (None, _) if path.peer_cut_off.is_some_and(|at| now < at + PATH_RETENTION) => PathState::PeerCutOff,
             (None, _) => PathState::Works,
             (Some(_), None) => PathState::Silent,
             (Some(since), Some(last)) if since + REPLACE_DELAY <= last => PathState::Broken,
@@ -170,7 +187,7 @@ impl Detours {
     }
 }
 
-/// The socket of a node, with the detours of its punched connections.
+/// The socket of a node, with the detours of its connections.
 #[derive(Debug)]
 pub(in crate::transport) struct DetourSocket {
     direct: Arc<dyn AsyncUdpSocket>,

@@ -69,6 +69,7 @@ pub(super) struct State {
     pub(super) resolver: Option<super::Resolver>,
     pub(super) stats: NetworkStats,
     pub(super) reports_closed_ports: bool,
+    pub(super) relays_around_cuts: bool,
     sequence: u64,
 }
 
@@ -201,6 +202,7 @@ impl State {
             resolver: None,
             stats: NetworkStats::default(),
             reports_closed_ports: false,
+            relays_around_cuts: false,
             sequence: 0,
         }
     }

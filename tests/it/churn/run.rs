@@ -121,7 +121,7 @@ impl Run {
         Self {
             seed,
             rng: fastrand::Rng::with_seed(seed),
-            world: World::new(seed),
+            world: World::with_fallback(seed),
             nodes: BTreeMap::new(),
             config: Config::local(),
             model: Model::default(),

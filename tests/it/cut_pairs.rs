@@ -1,0 +1,113 @@
+//! Two members whose direct path fails, and that both reach a third one.
+
+#[cfg(feature = "slow")]
+mod variations;
+
+use std::time::Duration;
+
+use distribute::error::{AuthError, ConnectError};
+use distribute::membership::{Health, HealthIssue, MemberState};
+use distribute::sim::{Conditions, Nat};
+use distribute::stats::{RelayReason, Route};
+use distribute::{Bytes, Config, Cookie, Group, Method, Node};
+use kit::log::Log;
+use kit::test_env::seeds;
+use kit::{World, ip, millis, print_measurement, secs, start_cluster, until, within};
+use tokio::time::{Instant, sleep};
+use tracing::Level;
+
+const ECHO: Method<Bytes, Bytes> = Method::new("echo");
+
+/// The directions between the hosts 2 and 3 that can fail.
+const CUTS: [&[(u8, u8)]; 3] = [&[(2, 3), (3, 2)], &[(2, 3)], &[(3, 2)]];
+
+/// Interval of the direct dials beside a relayed connection, and the time for one of them.
+const RETURN_TIME: Duration = secs(11);
+
+fn world(seed: u64) -> World {
+    let world = World::with_fallback(seed);
+    world.network.set_conditions(Conditions::default().latency(millis(1)));
+    world
+}
+
+fn cut(world: &World, directions: &[(u8, u8)]) {
+    for (from, to) in directions {
+        world.network.cut_one_way(ip(*from), ip(*to));
+    }
+}
+
+fn serve(nodes: Vec<Node>) -> Vec<Node> {
+    for node in &nodes {
+        node.handle(ECHO, async |bytes| bytes).unwrap();
+    }
+    nodes
+}
+
+fn route(from: &Node, to: &Node) -> Option<Route> {
+    from.stats().peers.into_iter().find(|peer| peer.id == to.id())?.route
+}
+
+fn is_relayed(from: &Node, to: &Node) -> bool {
+    matches!(route(from, to), Some(Route::Relayed { .. }))
+}
+
+/// Returns the error of the direct dials of a member, according to the health.
+fn reported(from: &Node, to: &Node) -> Option<ConnectError> {
+    from.health().issues().iter().find_map(|issue| match issue {
+        HealthIssue::Relayed { peer, error, .. } if *peer == to.id() => Some(error.clone()),
+        _ => None,
+    })
+}
+
+fn sessions_lost(nodes: &[Node]) -> u64 {
+    nodes.iter().map(|node| node.stats().events.sessions_lost).sum()
+}
+
+/// Returns the duration of a call, which must succeed within the default timeout.
+async fn call(from: &Node, to: &Node, size: usize) -> Duration {
+    let start = Instant::now();
+    assert_eq!(from.call(to.name(), ECHO, vec![7; size].into()).await.unwrap().len(), size);
+    start.elapsed()
+}
+
+/// Calls for a time, and returns the longest duration.
+async fn keep_calling(from: &Node, to: &Node, size: usize, time: Duration) -> Duration {
+    let end = Instant::now() + time;
+    let mut longest = Duration::ZERO;
+    while Instant::now() < end {
+        longest = longest.max(call(from, to, size).await);
+        sleep(millis(250)).await;
+    }
+    longest
+}
+
+#[tokio::test(start_paused = true)]
+async fn cut_pair_is_relayed_and_reported_until_it_heals() {
+    let (log, _guard) = Log::capture(Level::INFO);
+    let world = world(1);
+    let nodes = serve(world.cluster(3).await);
+    let [third, a, b] = &nodes[..] else { unreachable!() };
+    call(a, b, 1).await;
+    cut(&world, CUTS[0]);
+    keep_calling(a, b, 1, secs(15)).await;
+    let relayed = Route::Relayed { relay: Some(third.name().clone()), reason: RelayReason::DialFailed };
+    assert_eq!(route(a, b), Some(relayed));
+    assert!(matches!([reported(a, b), reported(b, a)], [Some(ConnectError::Timeout(_)), Some(_)]));
+    assert_eq!(third.health(), Health::Healthy);
+
+    world.network.heal_all();
+    keep_calling(a, b, 1, RETURN_TIME).await;
+    assert_eq!((route(a, b), a.health(), b.health()), (Some(Route::Direct), Health::Healthy, Health::Healthy));
+    assert_eq!(sessions_lost(&nodes), 0);
+    assert_eq!(log.with_message("member reachable only through a relay").len(), 2);
+    assert_eq!(log.with_message("member reachable directly again").len(), 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn cut_fails_calls_without_the_switch() {
+    let world = World::new(2);
+    cut(&world, CUTS[0]);
+    let nodes = world.cluster(3).await;
+    assert!(matches!(nodes[1].connect(nodes[2].name()).await, Err(ConnectError::Timeout(_))));
+    assert_eq!(nodes[0].stats().relay.members, 0);
+}
