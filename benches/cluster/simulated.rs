@@ -56,6 +56,7 @@ pub(crate) fn run(size: usize, options: Options) -> Vec<(&'static str, String)> 
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build().unwrap();
     runtime.block_on(async {
         let network = Network::new(1);
+        network.relay_around_cuts();
         let loss = if options.has_loss { 0.01 } else { 0.0 };
         network.set_conditions(Conditions::default().latency(Duration::from_micros(500)).loss(loss));
         network.report_closed_ports();

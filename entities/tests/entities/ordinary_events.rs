@@ -22,8 +22,6 @@ use self::site::{Layout, Site};
 /// The cells that still fail. A test also fails if one of its listed cells passes.
 const FAILING: &[(&str, &[Row])] = &[
     // Members use no relay for a failed path, and a node insists on the address in its name.
-    ("pair_is_cut_both_ways", &[ShortJobs, LongJobs, Outboxes]),
-    ("pair_is_cut_one_way", &[ShortJobs, LongJobs, Outboxes]),
     ("address_in_the_name_of_the_worker_changes", &[ShortJobs, LongJobs, Outboxes]),
     // A member that was declared dead gets no report of its gap. A forgotten publisher repeats its history.
     ("shop_is_offline_for_5_seconds", &[Broadcasts]),

@@ -74,6 +74,8 @@ pub(crate) enum Link {
     Tunnel,
     LongTunnel,
     StartDuringOutage,
+    /// A firewall lets the shop reach only one server.
+    OneServer,
 }
 
 struct Chain {
@@ -128,10 +130,11 @@ pub(crate) fn client(world: &World, link: Link, name: &str, host: u8) -> NodeBui
 
 impl Chain {
     async fn start(link: Link) -> Self {
-        let world = World::new(kit::test_env::seeds(1..2).start);
+        let world = World::with_fallback(kit::test_env::seeds(1..2).start);
         let network = &world.network;
         match link {
             Link::LongRoundTrips => network.set_conditions(Conditions::default().latency(millis(600))),
+            Link::OneServer => network.partition(&[ip(SHOP)], &[ip(SERVERS[1]), ip(SERVERS[2])]),
             Link::StartDuringOutage => network.partition(&[ip(SHOP)], &SERVERS.map(ip)),
             _ => {}
         }
@@ -450,4 +453,9 @@ async fn operations_succeed_if_the_servers_are_also_far_from_each_other() {
 #[tokio::test(start_paused = true)]
 async fn operations_succeed_through_a_tunnel_with_a_round_trip_of_1200_ms() {
     check(Link::LongTunnel).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn operations_succeed_with_a_path_to_only_one_server() {
+    check(Link::OneServer).await;
 }

@@ -42,6 +42,7 @@ type Counts = BTreeMap<&'static str, u64>;
 
 async fn run(seed: u64, counts: &mut Counts) {
     let (mut random, network) = (Rng::with_seed(seed), Network::new(seed));
+    network.relay_around_cuts();
     if random.bool() {
         network.report_closed_ports();
     }

@@ -169,7 +169,7 @@ async fn read(node: Node, mut rng: Rng, record: Arc<Mutex<Record>>) {
 }
 
 async fn run(seed: u64) {
-    let (world, rng, record) = (World::new(seed), &mut Rng::with_seed(seed), Arc::<Mutex<Record>>::default());
+    let (world, rng, record) = (World::with_fallback(seed), &mut Rng::with_seed(seed), Arc::<Mutex<Record>>::default());
     let network = &world.network;
     network.set_conditions(Conditions::default().latency(millis(rng.u64(1..30))).loss([0.0, 0.01][rng.usize(..2)]));
     network.block_udp(ip(HOSTS), true);

@@ -76,7 +76,7 @@ pub(super) struct Site {
 
 impl Site {
     pub(super) async fn start(seed: u64, layout: Layout) -> Self {
-        let world = World::new(seed);
+        let world = World::with_fallback(seed);
         world.network.set_conditions(Conditions::default().latency(millis(1)));
         let store_host = if layout == Layout::Apart { STORE } else { SEED };
         let mut site = Self {

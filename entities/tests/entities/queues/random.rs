@@ -233,6 +233,7 @@ async fn handle(job: Job<Sent>, worker: Worker, events: Events<Event>) -> Result
 async fn search(seed: u64, counts: &mut BTreeMap<&'static str, usize>) {
     let mut random = Rng::with_seed(seed);
     let network = Network::new(seed);
+    network.relay_around_cuts();
     if random.bool() {
         network.report_closed_ports();
     }
