@@ -14,6 +14,7 @@ use std::time::{Duration, SystemTime};
 use distribute::NodeName;
 use distribute::inspect::{InspectionClient, LimitUsage, NodeInfo, PageRequest, SessionInfo};
 use distribute::membership::{Member, MemberState};
+use distribute::stats::RelayReason;
 use tokio::time::{Instant, sleep};
 
 use self::finding::Severity::{Note, Problem, Warning};
@@ -211,11 +212,11 @@ async fn check_pairs(cluster: &Cluster, from: &NodeName, members: &[NodeName]) -
                       `NodeBuilder::outbound_only`.";
         Finding::new(Problem, "unreachable-pair", format!("{from} -> {to}"), format!("ping failed: {error}"), advice)
     });
-    failures.chain(sessions.iter().filter_map(|session| route(from, session))).collect()
+    failures.chain(sessions.iter().filter_map(|session| route(cluster, from, session))).collect()
 }
 
 /// Describes how a member is connected to a peer. Returns `None` without a connection.
-fn route(from: &NodeName, session: &SessionInfo) -> Option<Finding> {
+fn route(cluster: &Cluster, from: &NodeName, session: &SessionInfo) -> Option<Finding> {
     let pair = format!("{from} -> {}", session.peer.name());
     let rtt = duration(session.rtt?);
     let Some(reason) = &session.relay_reason else {
@@ -234,6 +235,13 @@ fn route(from: &NodeName, session: &SessionInfo) -> Option<Finding> {
         ));
     }
     let text = format!("connected through {relay}, round trip {rtt}; not directly: {reason}");
+    if *reason == RelayReason::DialFailed.to_string() {
+        // Servers on a LAN may be meant to have no port for laptops elsewhere.
+        let severity = if cluster.forwarder(from).is_some() { Warning } else { Problem };
+        let advice = "The relay is slower, and may fail too. Allow UDP from the first host to the port of the second one, in \
+                      firewalls, security groups and routes.";
+        return Some(Finding::new(severity, "unreachable-pair", pair, text, advice));
+    }
     let advice = "A relayed connection works, but is slower and loads the relay. If it stays relayed, forward a UDP port to \
                   one of the nodes, use the public address in its name, and omit `outbound_only`.";
     Some(Finding::new(Note, "relayed", pair, text, advice))

@@ -32,6 +32,8 @@ mod before_0_1_1;
 mod before_0_1_2;
 mod broadcasts;
 mod cluster;
+#[cfg(target_os = "linux")]
+mod cut_pairs;
 mod files;
 mod guests;
 mod harness;

@@ -10,20 +10,19 @@ use distribute::election::Voters;
 use distribute::inspect::{InspectionClient, PageRequest};
 use distribute::trust::{AllowList, CertificateNames};
 use distribute::{Actor, ActorContext, Config, Cookie, Group, Identity, Message, Method, Name, Node, NodeName};
+use kit::firewall::Firewall;
 use kit::ports::{reserve_address, reserve_name};
 use kit::process::{Process, run_child};
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair, SanType};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, from_value, json};
 
-use crate::firewall::Firewall;
 use crate::terminal::Terminal;
 
 mod addresses;
 mod calls;
 mod entities;
 mod feeds;
-mod firewall;
 mod guests;
 mod maintenance;
 mod queues;
@@ -232,6 +231,24 @@ impl Cluster {
 
 fn texts<'a>(items: &'a [Value], key: &str) -> Vec<&'a str> {
     items.iter().map(|item| item[key].as_str().unwrap()).collect()
+}
+
+#[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs all of 127.0.0.0/8")]
+fn doctor_names_a_pair_that_needs_a_relay() {
+    let mut cluster = Cluster::new();
+    let firewall = Firewall::new();
+    let hosts = [1, 2, 3].map(|host| IpAddr::from([127, 0, 4, host]));
+    firewall.separate([hosts[1], hosts[2]]);
+    for (name, host) in ["a", "b", "c"].into_iter().zip(hosts) {
+        let (outside, inside) = firewall.forward_port(host);
+        cluster.add(&format!("{name}@{outside}"), &format!("bind={inside}"));
+    }
+    cluster.wait_for_alive(3);
+    cluster
+        .until("sessions b", |sessions| sessions.iter().any(|session| session["relay_reason"] == "direct dials fail"));
+    let pair = format!("{} -> {}", cluster.nodes[1].name, cluster.nodes[2].name);
+    assert_finds(&cluster.json("doctor"), "unreachable-pair", &pair, "The relay is slower");
 }
 
 #[test]

@@ -3,35 +3,64 @@
 
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex};
 
-use kit::ports::reserve_address;
 use tokio::net::UdpSocket;
 use tokio::runtime::Runtime;
+
+use crate::ports::reserve_address;
 
 /// Source address of the tool.
 const TOOL: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 
-pub(crate) struct Firewall {
+pub struct Firewall {
     runtime: Runtime,
-    isolated: Arc<OnceLock<IpAddr>>,
+    cut: Arc<Mutex<Cut>>,
+}
+
+#[derive(Clone, Copy, Default)]
+enum Cut {
+    #[default]
+    Nothing,
+    Host(IpAddr),
+    Pair([IpAddr; 2]),
+}
+
+impl Cut {
+    fn separates(self, ends: [IpAddr; 2]) -> bool {
+        match self {
+            Self::Nothing => false,
+            Self::Host(host) => ends.contains(&host),
+            Self::Pair(pair) => pair.iter().all(|host| ends.contains(host)),
+        }
+    }
 }
 
 impl Firewall {
-    pub(crate) fn new() -> Self {
-        Self { runtime: Runtime::new().unwrap(), isolated: Arc::default() }
+    #[expect(clippy::new_without_default, reason = "it starts threads")]
+    pub fn new() -> Self {
+        Self { runtime: Runtime::new().unwrap(), cut: Arc::default() }
     }
 
     /// Drops all packets between this host and other nodes from now on.
-    pub(crate) fn isolate(&self, host: IpAddr) {
-        self.isolated.set(host).unwrap();
+    pub fn isolate(&self, host: IpAddr) {
+        *self.cut.lock().unwrap() = Cut::Host(host);
+    }
+
+    /// Drops only the packets between these hosts from now on.
+    pub fn separate(&self, pair: [IpAddr; 2]) {
+        *self.cut.lock().unwrap() = Cut::Pair(pair);
+    }
+
+    pub fn open(&self) {
+        *self.cut.lock().unwrap() = Cut::Nothing;
     }
 
     /// Returns the address for the name of a node, and the address to which the node must bind.
-    pub(crate) fn forward_port(&self, host: IpAddr) -> (SocketAddr, SocketAddr) {
+    pub fn forward_port(&self, host: IpAddr) -> (SocketAddr, SocketAddr) {
         let outer = Arc::new(self.runtime.block_on(UdpSocket::bind((host, 0))).unwrap());
-        let (outside, inside, isolated) = (outer.local_addr().unwrap(), reserve_address(host), self.isolated.clone());
-        let passes = move |peer: IpAddr| peer == TOOL || isolated.get().is_none_or(|ip| ![host, peer].contains(ip));
+        let (outside, inside, cut) = (outer.local_addr().unwrap(), reserve_address(host), self.cut.clone());
+        let passes = move |peer: IpAddr| peer == TOOL || !cut.lock().unwrap().separates([host, peer]);
         self.runtime.spawn(async move {
             let (mut inner, mut packet) = (HashMap::new(), [0; 2048]);
             while let Ok((length, peer)) = outer.recv_from(&mut packet).await {
