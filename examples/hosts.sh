@@ -61,6 +61,18 @@ done
 [ "$(ask a call c@10.77.0.3 hello)" = "call HELLO" ] || fail "a cannot call c"
 say "a called c, whose round trip is $(ask a ping c@10.77.0.3 | cut -d' ' -f2)."
 
+# Isolated ports of a bridge do not reach each other.
+for port in port2 port3; do ip link set "$port" type bridge_slave isolated on; done
+cut=$SECONDS
+say "A firewall separates b from c. Both still reach a."
+within 15 "b calls c through a" answers b "call ${name[c]} hello" "call HELLO"
+say "b called c after $((SECONDS - cut)) s."
+within 30 "the health of b names c" answers b health "health degraded relayed=${name[c]}"
+say "b: $(ask b route "${name[c]}"); $(ask b health)"
+for port in port2 port3; do ip link set "$port" type bridge_slave isolated off; done
+within 30 "b reaches c directly again" answers b "route ${name[c]}" "route direct"
+say "The firewall is repaired. b: $(ask b route "${name[c]}"); $(ask b health)"
+
 # Both sides will claim a name that has been somebody's before.
 [ "$(ask a register desk)" = "register desk" ] || fail "a cannot register a name"
 for node in b c; do within 20 "$node knows the name" answers "$node" names "names desk=${name[a]}"; done

@@ -320,6 +320,7 @@ impl Prompt {
             HealthIssue::Died(nodes) => format!("died={}", names_of(nodes).join(",")),
             HealthIssue::ConnectedButDead(nodes) => format!("connected-but-dead={}", names_of(nodes).join(",")),
             HealthIssue::Unresponsive { score } => format!("unresponsive={score}"),
+            HealthIssue::Relayed { peer, .. } => format!("relayed={}", peer.name()),
             other => lower(other),
         };
         [heading.to_owned()].into_iter().chain(status.issues().iter().map(reason)).collect()

@@ -82,7 +82,7 @@ start() {
 
 # ask WORD COMMAND...: types a command, and prints the answer to it.
 ask() {
-    local node=$1 command=$2 before
+    local node=$1 command=${2%% *} before
     shift
     before=$(grep -cE "^(error )?$command\b" "$work/$node.log" || true)
     echo "$*" >&"${input[$node]}"
