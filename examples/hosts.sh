@@ -47,7 +47,7 @@ impairments() {
 
 say "Three hosts: 10.77.0.1 to 10.77.0.3, with $(impairments)."
 # Each host has a certificate in the name of its node, and they share no cookie.
-"$PROGRAMS/certs" --out "$work/pki" --node a@10.77.0.1 --node b@10.77.0.2 --node c@10.77.0.3 >/dev/null
+"$PROGRAMS/certs" --out "$work/pki" --node a@10.77.0.1 --node b@10.77.0.2 --node c@10.77.0.3 --node l@10.77.0.9 >/dev/null
 identity=(--pki "$work/pki")
 start a ip netns exec host1 -- --name a@10.77.0.1
 start b ip netns exec host2 -- --name b@10.77.0.2 --join a@10.77.0.1
@@ -131,6 +131,27 @@ took=$(((${EPOCHREALTIME//[.,]/} - killed) / 1000))
 kill "${load[@]}" 2>/dev/null || true
 ((took < 2000)) || fail "c was killed under load, and dead only after $took ms"
 say "c is killed under load, and dead for a and b within $took ms."
+
+# A laptop keeps its name when it gets another address.
+ip netns add laptop
+ip link add port9 type veth peer name eth0 netns laptop
+ip link set port9 master switch up
+ip -n laptop address add 10.77.0.9/24 dev eth0
+ip -n laptop link set eth0 up
+ip -n laptop link set lo up
+start_laptop() { start l ip netns exec laptop -- --name l@10.77.0.9 --outbound-only --join a@10.77.0.1; }
+calls_laptop() { [ "$(ask a call l@10.77.0.9 hello)" = "call HELLO" ]; }
+start_laptop
+within 30 "a calls the laptop" calls_laptop
+ip -n laptop address delete 10.77.0.9/24 dev eth0
+ip -n laptop address add 10.77.0.10/24 dev eth0
+say "The outbound-only node l@10.77.0.9 moves to 10.77.0.10."
+within 30 "a calls the laptop at its new address" calls_laptop
+leave l
+start_laptop
+within 30 "a calls the restarted laptop" calls_laptop
+say "a calls l there, also after a restart of l."
+leave l
 
 for node in b a; do leave "$node"; done
 say "Every node said of every member what it should."

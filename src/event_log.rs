@@ -158,6 +158,7 @@ pub(crate) struct EventLog {
     dials_failed: AtomicU64,
     connections: RateLimit,
     dials: RateLimit,
+    paths: RateLimit,
     duplicates: RateLimit,
     entries: RateLimit,
     messages: RateLimit,
@@ -208,6 +209,16 @@ impl<T: Debug> Display for AsDebug<T> {
 
 fn count(counter: &AtomicU64) {
     counter.fetch_add(1, Ordering::Relaxed);
+}
+
+/// Returns whether a rejection occurs in a healthy cluster. Calls race with each shutdown, and the library and the tool
+/// call optional methods to learn whether a node serves them.
+fn is_routine(method: &str, status: CallStatus) -> bool {
+    status == CallStatus::ShuttingDown || status == CallStatus::NoSuchMethod && is_built_in(method)
+}
+
+fn is_built_in(method: &str) -> bool {
+    method.starts_with("distribute.") || method.starts_with("distribute-queues.")
 }
 
 /// Reason why this node ends a session by force.
@@ -397,6 +408,12 @@ impl EventLog {
         self.remember_once(&self.dials, false, "dial failed", peer, error);
     }
 
+    pub(crate) fn no_direct_path(&self, peer: &impl Display, error: &impl Display) {
+        if warn_limited!(self.paths, target: target::CONNECTION, %peer, %error, "no direct path") {
+            self.remember(true, "no direct path", peer, error);
+        }
+    }
+
     #[cfg(feature = "tunnel")]
     pub(crate) fn tunnel_opened(&self, peer: &impl Display) {
         tracing::info!(target: target::CONNECTION, %peer, "tunnel opened");
@@ -515,7 +532,9 @@ impl EventLog {
     }
 
     pub(crate) fn call_rejected(&self, caller: &NodeId, method: &str, status: CallStatus) {
-        if warn_limited!(self.calls, target: target::CALL, %caller, method, ?status, "call rejected") {
+        if is_routine(method, status) {
+            tracing::debug!(target: target::CALL, %caller, method, ?status, "call rejected");
+        } else if warn_limited!(self.calls, target: target::CALL, %caller, method, ?status, "call rejected") {
             self.remember(true, "call rejected", caller, &format_args!("{method}: {status:?}"));
         }
     }
@@ -536,7 +555,10 @@ impl EventLog {
     }
 
     pub(crate) fn cast_failed(&self, caller: &NodeId, method: Option<&str>, status: CallStatus) {
-        if warn_limited!(self.casts, target: target::CALL, %caller, method, ?status, "cast failed") {
+        // The sender of a cast gets no error, so a lost cast of the application is always a warning.
+        if method.is_some_and(|method| is_built_in(method) && is_routine(method, status)) {
+            tracing::debug!(target: target::CALL, %caller, method, ?status, "cast failed");
+        } else if warn_limited!(self.casts, target: target::CALL, %caller, method, ?status, "cast failed") {
             self.remember(true, "cast failed", caller, &format_args!("{}: {status:?}", method.unwrap_or_default()));
         }
     }

@@ -16,6 +16,7 @@ pub(crate) mod method_stats;
 pub(crate) mod methods;
 pub(crate) mod monitors;
 pub(crate) mod node_queue;
+mod path_faults;
 pub(crate) mod pending_replies;
 pub(crate) mod resolvers;
 pub(crate) mod sessions;

@@ -265,7 +265,8 @@ fn search_policy(shared: &Shared) -> BackoffPolicy {
 /// one seed, to merge clusters that formed separately.
 pub(crate) async fn search(shared: Arc<Shared>, seeds: Seeds, seed: u64, joins: Arc<Joins>) {
     let rng = fastrand::Rng::with_seed(seed);
-    let mut search = Search { shared, seeds, rng, known: HashMap::new(), joins, is_first: true };
+    let mut search =
+        Search { shared, seeds, rng, known: HashMap::new(), aliases: HashSet::new(), joins, is_first: true };
     let shared = search.shared.clone();
     let joins = search.joins.clone();
     tokio::select! {
@@ -281,6 +282,8 @@ struct Search {
     rng: fastrand::Rng,
     /// Names of the nodes that responded at plain addresses in the last round.
     known: HashMap<SocketAddr, NodeName>,
+    /// Seeds that have led to a node with another address in its name. They may be load balancers.
+    aliases: HashSet<Seed>,
     /// Results for the join report.
     joins: Arc<Joins>,
     /// The first round tries all seeds, even after a success, so that the join report is complete.
@@ -346,6 +349,7 @@ impl Search {
         let (mut seeds, unresolved) = self.resolve(found).await;
         seeds.sort();
         seeds.dedup();
+        self.aliases.retain(|alias| seeds.binary_search(alias).is_ok());
         let live = KnownMembers::new(self.shared.id().name(), &self.shared.members.snapshot());
         let (known, mut unknown): (Vec<_>, Vec<_>) =
             seeds.into_iter().partition(|seed| live.contains(seed, &self.known) || self.has_session(seed));
@@ -416,8 +420,13 @@ impl Search {
     /// Tries the seeds concurrently until one leads to a session. In the first round, the remaining seeds are tried in
     /// the background.
     async fn try_all(&mut self, seeds: Vec<Seed>) {
-        let mut round = Round::new(&self.shared, &self.joins, seeds);
+        let mut round = Round::new(&self.shared, &self.joins, seeds, self.aliases.clone());
         while let Some((seed, name, is_connected)) = round.next().await {
+            if name.as_ref().is_some_and(|name| !seed.is_address_of(name)) {
+                self.aliases.insert(seed.clone());
+            } else {
+                self.aliases.remove(&seed);
+            }
             if let (Seed::Address(address), Some(name)) = (seed, name) {
                 self.known.insert(address, name);
             }
@@ -441,14 +450,15 @@ struct Round {
     shared: Arc<Shared>,
     joins: Arc<Joins>,
     seeds: std::vec::IntoIter<Seed>,
+    aliases: HashSet<Seed>,
     dials: JoinSet<(Seed, Option<NodeName>, bool)>,
 }
 
 impl Round {
-    fn new(shared: &Arc<Shared>, joins: &Arc<Joins>, seeds: Vec<Seed>) -> Self {
+    fn new(shared: &Arc<Shared>, joins: &Arc<Joins>, seeds: Vec<Seed>, aliases: HashSet<Seed>) -> Self {
         let shared = shared.clone();
         let joins = joins.clone();
-        Self { shared, joins, seeds: seeds.into_iter(), dials: JoinSet::new() }
+        Self { shared, joins, seeds: seeds.into_iter(), aliases, dials: JoinSet::new() }
     }
 
     /// Returns the next result: the seed, the node found there, and whether there is a session with it.
@@ -463,7 +473,8 @@ impl Round {
                     self.joins.skipped(&seed, false);
                     continue;
                 }
-                self.dials.spawn(dial_seed(self.shared.clone(), self.joins.clone(), seed));
+                let is_alias = self.aliases.contains(&seed);
+                self.dials.spawn(dial_seed(self.shared.clone(), self.joins.clone(), seed, is_alias));
             }
             match self.dials.join_next().await? {
                 Ok(dialled) => return Some(dialled),
@@ -488,9 +499,17 @@ impl Round {
     }
 }
 
-async fn dial_seed(shared: Arc<Shared>, joins: Arc<Joins>, seed: Seed) -> (Seed, Option<NodeName>, bool) {
+async fn dial_seed(
+    shared: Arc<Shared>,
+    joins: Arc<Joins>,
+    seed: Seed,
+    is_alias: bool,
+) -> (Seed, Option<NodeName>, bool) {
     let identified = match &seed {
         Seed::Node(name) => Ok(name.clone()),
+        Seed::Address(address) if is_alias && !shared.config.has_tunnel => {
+            naming::identify_again(shared.clone(), *address, Accepted::Allowed).await
+        }
         Seed::Address(address) => {
             // A tunnel leads only to names, but its server reports the members.
             let listed = shared
@@ -506,7 +525,11 @@ async fn dial_seed(shared: Arc<Shared>, joins: Arc<Joins>, seed: Seed) -> (Seed,
         // It was resolved before.
         Seed::Dns { .. } => return (seed, None, false),
     };
-    let name = identified.as_ref().ok().cloned();
+    let name = match &identified {
+        Ok(name) => Some(name.clone()),
+        Err(ConnectError::ToSelf) => Some(shared.id().name().clone()),
+        Err(_) => None,
+    };
     let dialled = match identified {
         // The search has its own delays, so it skips the backoff.
         Ok(name) => match shared.connect(&name, true).await {

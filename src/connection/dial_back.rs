@@ -49,7 +49,12 @@ pub(crate) async fn dial_back(shared: &Shared, member: Member, connected: Socket
             Err(ConnectError::Auth(AuthError::NameMismatch | AuthError::WrongCookie)) => {
                 status = DialBackStatus::OtherNode;
             }
-            Err(ConnectError::Timeout(_) | ConnectError::InvalidAddress(_)) => {}
+            Err(
+                ConnectError::Timeout(_)
+                | ConnectError::InvalidAddress(_)
+                | ConnectError::CannotSend { .. }
+                | ConnectError::WrongSource { .. },
+            ) => {}
             // For example, the member is overloaded or is stopping.
             Err(_) => return None,
         }

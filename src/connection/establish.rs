@@ -25,8 +25,9 @@ use crate::proto::sessions::{Candidates, ConnectionId};
 use crate::shared::Shared;
 use crate::shared::commands::{ConnectionCommand, EstablishedConnection, RelayCommand, SessionCommand, SetupFailure};
 use crate::transport::connection::{CloseReason, HANDSHAKE_WINDOW, Receiver, StreamError, rejection_error};
+use crate::transport::path::faults::Dialled;
 use crate::transport::tls::rejection_code;
-use crate::transport::{Connection, Incoming};
+use crate::transport::{Connection, Endpoint, Incoming};
 use crate::wire::{
     CloseCode, ControlFrame, Frame, FrameReader, MAX_CONTROL, MAX_HELLO, Mode, Purpose, StreamKind, WireError,
 };
@@ -142,7 +143,7 @@ async fn connect(
     let limit = shared.config.connect_timeout;
     let deadline = Instant::now() + limit;
     match timeout_at(deadline, dialling).await {
-        Err(_) => Err(SetupFailure::from(ConnectError::Timeout(limit))),
+        Err(_) => Err(SetupFailure::from(shared.timeout_error(name, limit))),
         Ok(Err(error)) => Err(error.into()),
         Ok(Ok(connection)) => {
             let trust = shared.tls.version();
@@ -611,12 +612,43 @@ pub(crate) async fn identify_address(
     address: SocketAddr,
     accepted: Accepted,
 ) -> Result<NodeName, ConnectError> {
+    let endpoint = shared.endpoint().ok_or(ConnectError::Shutdown)?;
+    let identified = identify_from(shared, endpoint, address, accepted).await;
+    let (name, addresses) = identified.inspect_err(|error| shared.report_path_fault(Dialled::Address, error))?;
+    shared.add_addresses(&name, addresses.into_iter().chain([address]));
+    Ok(name)
+}
+
+/// Like [`identify_address`], from a new port. A load balancer sends all packets from one port to the same node.
+pub(crate) async fn identify_from_new_port(
+    shared: &Arc<Shared>,
+    address: SocketAddr,
+    accepted: Accepted,
+) -> Result<NodeName, ConnectError> {
+    let endpoint = shared.endpoint().filter(|_| !shared.config.has_tunnel);
+    let Some(Ok(endpoint)) = endpoint.map(|endpoint| endpoint.with_new_port()) else {
+        return identify_address(shared, address, accepted).await;
+    };
+    let (name, addresses) = identify_from(shared, endpoint, address, accepted).await?;
+    // For a live member, the address of a balancer would only lead later dials to other nodes.
+    if !shared.members.member(&name).is_some_and(|member| member.state.is_live()) {
+        shared.add_addresses(&name, addresses.into_iter().chain([address]));
+    }
+    Ok(name)
+}
+
+/// Returns the name of the node at an address, and the addresses that it advertises.
+async fn identify_from(
+    shared: &Arc<Shared>,
+    endpoint: Endpoint,
+    address: SocketAddr,
+    accepted: Accepted,
+) -> Result<(NodeName, Vec<SocketAddr>), ConnectError> {
     if shared.config.role.is_restricted() {
         return Err(ConnectError::NoSession);
     }
     let broken = |_| ConnectError::ConnectionLost;
     let asking = async {
-        let endpoint = shared.endpoint().ok_or(ConnectError::Shutdown)?;
         let connection = endpoint.dial_anyone(&shared.tls, address).await?;
         let mut channel = channel(shared, &connection)?;
         if accepted == Accepted::Authenticated {
@@ -660,7 +692,6 @@ pub(crate) async fn identify_address(
         }
     };
     let limit = shared.config.connect_timeout;
-    let (name, addresses) = timeout(limit, asking).await.unwrap_or(Err(ConnectError::Timeout(limit)))?;
-    shared.add_addresses(&name, addresses.into_iter().chain([address]));
-    Ok(name)
+    let identified = timeout(limit, asking).await;
+    identified.unwrap_or_else(|_| Err(endpoint.faults().get(address).unwrap_or(ConnectError::Timeout(limit))))
 }

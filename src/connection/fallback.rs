@@ -71,6 +71,8 @@ fn is_path_failure(error: &ConnectError) -> bool {
             | ConnectError::LookupFailed { .. }
             | ConnectError::InvalidAddress(_)
             | ConnectError::PathTooNarrow(_)
+            | ConnectError::CannotSend { .. }
+            | ConnectError::WrongSource { .. }
             | ConnectError::Tunnel { .. }
     )
 }

@@ -17,6 +17,7 @@ use crate::proto::membership::MemberState;
 use crate::shared::Shared;
 use crate::shared::addresses::MAX_ADDRESSES;
 use crate::transport::Connection;
+use crate::transport::path::faults::Dialled;
 use crate::wire::Purpose;
 
 /// Head start of the lookup, as recommended by RFC 8305, section 8.
@@ -55,7 +56,11 @@ pub(crate) async fn race_udp(shared: &Shared, name: &NodeName, purpose: Purpose)
     let mut lookup = pin!(async {
         match &host {
             HostName::Ip(ip) => Ok(vec![SocketAddr::new(*ip, name.port())]),
-            HostName::Dns(host) => endpoint.resolver().resolve(host, name.port(), limit).await,
+            HostName::Dns(host) => {
+                let found = endpoint.resolver().resolve(host, name.port(), limit).await?;
+                shared.set_resolved(name, &found);
+                Ok(found)
+            }
         }
     });
     let mut failures = Failures { current: shared.advertised(name), errors: Vec::new(), lookup: None };
@@ -128,12 +133,14 @@ pub(crate) async fn race_udp(shared: &Shared, name: &NodeName, purpose: Purpose)
         }
     }
     let has_left = || shared.members.member(name).is_some_and(|member| member.state == MemberState::Left);
-    Err(match failures.cause().or_else(|| failures.any()) {
+    let error = match failures.cause().or_else(|| failures.any()) {
         // Without a notice, both rejections are the same packet.
         Some(ConnectError::PeerOverloaded) if has_left() => ConnectError::PeerShuttingDown,
         Some(error) => error.clone(),
         None => ConnectError::Shutdown,
-    })
+    };
+    shared.report_path_fault(Dialled::Node(name.clone()), &error);
+    Err(error)
 }
 
 /// Failures of one race.
@@ -148,7 +155,7 @@ impl Failures {
     /// Returns the error that explains why the node is not reachable, if there is one.
     fn cause(&self) -> Option<&ConnectError> {
         let is_cause = |(address, error): &&(SocketAddr, ConnectError)| match error {
-            ConnectError::Timeout(_) | ConnectError::InvalidAddress(_) => false,
+            ConnectError::Timeout(_) | ConnectError::InvalidAddress(_) | ConnectError::CannotSend { .. } => false,
             _ => self.current.contains(address),
         };
         self.errors.iter().rfind(is_cause).map(|(_, error)| error).or(self.lookup.as_ref())
@@ -156,9 +163,7 @@ impl Failures {
 
     /// Returns an error of a current address, and preferably of one that could be dialled.
     fn any(&self) -> Option<&ConnectError> {
-        let rank = |(address, error): &&(SocketAddr, ConnectError)| {
-            (self.current.contains(address), !matches!(error, ConnectError::InvalidAddress(_)))
-        };
+        let rank = |(address, error): &&(SocketAddr, ConnectError)| (self.current.contains(address), error.progress());
         self.errors.iter().max_by_key(rank).map(|(_, error)| error)
     }
 }

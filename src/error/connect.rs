@@ -107,9 +107,42 @@ pub enum ConnectError {
     /// This node is a gate or a guest, and has no session with the other node. Neither of them dials on demand.
     #[error("a gate reaches only its connected guests, and a guest only its present gate")]
     NoSession,
+    /// The dial has timed out, because the operating system refuses to send its packets: it has no route, this node is
+    /// bound to a loopback address or a lost one, or a local firewall drops them. A later dial may succeed.
+    #[error("this host cannot send to {address}: {reason}")]
+    #[non_exhaustive]
+    CannotSend {
+        /// The address that was dialled.
+        // The boxes keep the result of each call small.
+        address: Box<SocketAddr>,
+        /// The cause and its remedy.
+        reason: Arc<str>,
+    },
+    /// A proxy or a NAT sends the responses of the peer from another address than the dialled one, so QUIC ignores them.
+    #[error(
+        "the node at {dialled} responds from another address, {found}; let its proxy or NAT respond from the dialled \
+         one, with Docker by `-p {dialled}:PORT/udp`"
+    )]
+    #[non_exhaustive]
+    WrongSource {
+        /// The address that was dialled.
+        dialled: Box<SocketAddr>,
+        /// The source address of the responses.
+        found: Box<SocketAddr>,
+    },
 }
 
 impl ConnectError {
+    /// Ranks the errors of several addresses of one peer. The error of the dial that got furthest explains most.
+    pub(crate) fn progress(&self) -> u8 {
+        match self {
+            Self::InvalidAddress(_) => 0,
+            Self::CannotSend { .. } => 1,
+            Self::Timeout(_) => 2,
+            _ => 3,
+        }
+    }
+
     /// Returns the text of the error, followed by the text of its source.
     pub(crate) fn with_cause(&self) -> String {
         match std::error::Error::source(self) {

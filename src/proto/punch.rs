@@ -56,7 +56,8 @@ pub enum RelayReason {
     HardNat,
     /// The NAT of the peer uses another port for each destination.
     PeerHardNat,
-    /// The peer offers no address that this node can dial: it has another IP version, or its hole punching is off.
+    /// The peer offers no address that this node can dial: it is in another private network, this node has no route for
+    /// its IP version, or its hole punching is off.
     NoAddress,
     /// The peer did not respond at its addresses. A hard NAT has this effect too if the cluster has only one relay,
     /// because two are needed to detect it. The attempt is repeated after 1, 5 and then every 30 minutes.
@@ -73,7 +74,9 @@ impl fmt::Display for RelayReason {
             Self::Disabled => "hole punching is off on this node",
             Self::HardNat => "the NAT of this node uses another port for each destination",
             Self::PeerHardNat => "the NAT of the peer uses another port for each destination",
-            Self::NoAddress => "the peer has another IP version, or its hole punching is off",
+            Self::NoAddress => {
+                "this node has no route to an address of the peer, or the hole punching of the peer is off"
+            }
             Self::PunchFailed => "a NAT or firewall dropped the direct packets",
             // The tool compares this text.
             Self::DialFailed => "direct dials fail",

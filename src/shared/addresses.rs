@@ -19,9 +19,32 @@ pub(crate) struct KnownAddresses {
     advertised: Mutex<BTreeMap<NodeName, Vec<SocketAddr>>>,
     /// Address of the last connection of each node with a DNS name.
     last: Mutex<BTreeMap<NodeName, SocketAddr>>,
+    /// Result of the last lookup for each node with a DNS name.
+    resolved: Mutex<BTreeMap<NodeName, Vec<SocketAddr>>>,
 }
 
 impl Shared {
+    /// Returns the addresses of the host of a node, as far as they are known, and its advertised ones.
+    pub(super) fn addresses_to_dial(&self, peer: &NodeName) -> Vec<SocketAddr> {
+        if self.members.member(peer).is_some_and(|member| member.outbound_only) {
+            return Vec::new();
+        }
+        let named = match peer.host_name() {
+            HostName::Ip(ip) => vec![SocketAddr::new(ip, peer.port())],
+            HostName::Dns(_) => lock(&self.addresses_of_peers.resolved).get(peer).cloned().unwrap_or_default(),
+        };
+        [named, self.advertised(peer)].concat()
+    }
+
+    pub(crate) fn set_resolved(&self, peer: &NodeName, addresses: &[SocketAddr]) {
+        let mut resolved = lock(&self.addresses_of_peers.resolved);
+        resolved.remove(peer);
+        if resolved.len() >= self.config.max_known_peers() {
+            resolved.pop_first();
+        }
+        resolved.insert(peer.clone(), addresses.iter().copied().take(MAX_ADDRESSES).collect());
+    }
+
     pub(crate) fn advertised(&self, peer: &NodeName) -> Vec<SocketAddr> {
         lock(&self.addresses_of_peers.advertised).get(peer).cloned().unwrap_or_default()
     }
@@ -33,6 +56,9 @@ impl Shared {
 
     /// Records the address of a direct connection.
     pub(crate) fn set_last_address(&self, peer: &NodeName, address: SocketAddr) {
+        if let Some(endpoint) = self.endpoint() {
+            endpoint.faults().on_connected(peer);
+        }
         let mut last = lock(&self.addresses_of_peers.last);
         if last.get(peer) == Some(&address) {
             return;

@@ -135,7 +135,7 @@ impl Shared {
         let (done, connected) = oneshot::channel();
         self.command(SessionCommand::Connect { peer: peer.clone(), urgent, done: Some(done) });
         match self.in_runtime(|| timeout(limit, connected)).await {
-            Err(_) => Err(ConnectError::Timeout(limit)),
+            Err(_) => Err(self.timeout_error(peer, limit)),
             Ok(connected) => connected.unwrap_or(Err(ConnectError::Shutdown)),
         }
     }
@@ -161,7 +161,7 @@ impl Shared {
                 }
             }
         };
-        self.in_runtime(|| timeout(limit, ping)).await.unwrap_or(Err(ConnectError::Timeout(limit)))
+        self.in_runtime(|| timeout(limit, ping)).await.unwrap_or_else(|_| Err(self.timeout_error(peer, limit)))
     }
 
     /// Handles a change of the credit pool. Sessions that wait for credit try again. If credit has become scarce or is

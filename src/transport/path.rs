@@ -2,6 +2,7 @@
 
 pub(crate) mod acks;
 pub(super) mod congestion;
+pub(crate) mod faults;
 pub(super) mod kinds;
 pub(super) mod mtu;
 pub(super) mod round_trips;

@@ -13,9 +13,8 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use self::twice::Twice;
-use super::OpenSocket;
+use super::path::faults::PathFaults;
 use super::socket::batches::Batching;
-#[cfg(target_os = "linux")]
 use super::socket::ports::Reports;
 use crate::util::handoff::{Handoff, then_poll_woken};
 
@@ -36,24 +35,33 @@ impl Runtime {
         self.tasks.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Prepares a socket of the system for quinn. Also returns its reports of closed ports.
+    /// Prepares a socket of the system for quinn.
     #[cfg(target_os = "linux")]
-    pub(super) fn open(&self, socket: std::net::UdpSocket) -> io::Result<OpenSocket> {
-        let reports = Reports::new();
-        let socket = Arc::new(super::socket::udp::Socket::new(socket, reports.clone())?);
+    pub(super) fn open(
+        &self,
+        socket: std::net::UdpSocket,
+        reports: &Arc<Reports>,
+        faults: &Arc<PathFaults>,
+    ) -> io::Result<Arc<dyn AsyncUdpSocket>> {
+        let socket = Arc::new(super::socket::udp::Socket::new(socket, reports.clone(), faults.clone())?);
         // The task ends with the runtime, and drops the socket first.
         let owned = (socket.clone(), self._released.clone());
         self.tasks().spawn(async move {
             let owned = owned;
             owned.0.watch_errors().await;
         });
-        Ok((socket, Some(reports)))
+        Ok(socket)
     }
 
-    /// Prepares a socket of the system for quinn, which receives no reports of closed ports.
+    /// Prepares a socket of the system for quinn, which reports neither closed ports nor failed sends.
     #[cfg(not(target_os = "linux"))]
-    pub(super) fn open(&self, socket: std::net::UdpSocket) -> io::Result<OpenSocket> {
-        Ok((quinn::Runtime::wrap_udp_socket(self, socket)?, None))
+    pub(super) fn open(
+        &self,
+        socket: std::net::UdpSocket,
+        _: &Arc<Reports>,
+        _: &Arc<PathFaults>,
+    ) -> io::Result<Arc<dyn AsyncUdpSocket>> {
+        quinn::Runtime::wrap_udp_socket(self, socket)
     }
 }
 

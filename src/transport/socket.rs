@@ -5,5 +5,6 @@ pub(super) mod first_packet;
 pub(crate) mod notices;
 pub(crate) mod ports;
 pub(super) mod resets;
+pub(super) mod roaming;
 #[cfg(target_os = "linux")]
 pub(super) mod udp;

@@ -112,6 +112,22 @@ async fn balancer_that_leads_to_another_new_node_is_tried_again() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn dns_name_that_first_has_only_the_own_address_is_looked_up_again() {
+    for (change, is_founder) in [(kit::millis(3800), false), (kit::millis(4800), true)] {
+        let world = World::new(1);
+        let _running = world.node("z", 1).await;
+        world.network.set_dns("rotating", &[ip(2)]);
+        let node = world.builder("a", 2).join("rotating").start().await.unwrap();
+        tokio::time::sleep(change).await;
+        assert_eq!(node.is_ready(), is_founder);
+        world.network.set_dns("rotating", &[ip(1)]);
+        within(secs(1), node.ready()).await.unwrap();
+        assert_eq!(node.sessions().is_empty(), is_founder);
+        within(secs(30), node.membership().wait_for_alive(2)).await.unwrap();
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn expected_number_of_nodes_replaces_missing_seed() {
     let world = World::new(1);
     let start = |host| world.builder("n", host).join("10.0.0.1").join("10.0.0.9").bootstrap_expect(2).start();

@@ -31,6 +31,7 @@ mod guests;
 mod guide;
 #[cfg(feature = "slow")]
 mod handovers;
+mod host_networks;
 mod idle_close;
 mod inspect;
 mod joining;

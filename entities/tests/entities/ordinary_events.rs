@@ -15,14 +15,12 @@ use kit::{millis, secs};
 use tokio::time::{Instant, sleep};
 
 use self::events::{Expected, Step};
-use self::ledger::Row::{self, Broadcasts, Feeds, LongJobs, Outboxes, ShortJobs};
+use self::ledger::Row::{self, Broadcasts, Feeds, Outboxes};
 use self::oracle::{RECOVERY, Run, STEADY_TIME};
 use self::site::{Layout, Site};
 
 /// The cells that still fail. A test also fails if one of its listed cells passes.
 const FAILING: &[(&str, &[Row])] = &[
-    // Members use no relay for a failed path, and a node insists on the address in its name.
-    ("address_in_the_name_of_the_worker_changes", &[ShortJobs, LongJobs, Outboxes]),
     // A member that was declared dead gets no report of its gap. A forgotten publisher repeats its history.
     ("shop_is_offline_for_5_seconds", &[Broadcasts]),
     ("shop_is_offline_for_20_seconds", &[Broadcasts]),

@@ -180,8 +180,9 @@ fn for_guest(error: ConnectError) -> ConnectError {
 fn relevance(error: &ConnectError) -> u8 {
     match error {
         ConnectError::Guest(GuestRefusal::OtherIssuer | GuestRefusal::NotAGate) => 0,
-        ConnectError::Timeout(_) => 1,
-        ConnectError::Guest(_) => 3,
-        _ => 2,
+        ConnectError::CannotSend { .. } => 1,
+        ConnectError::Timeout(_) => 2,
+        ConnectError::Guest(_) => 4,
+        _ => 3,
     }
 }

@@ -1,5 +1,6 @@
 //! Names of the nodes at the addresses of seeds.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,7 +9,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::{FIRST_DELAY, Joins, Seed, Seeds, search_policy};
-use crate::connection::establish::{Accepted, identify_address};
+use crate::connection::establish::{Accepted, identify_address, identify_from_new_port};
 use crate::connection::race::ATTEMPT_DELAY;
 use crate::error::{AuthError, ConnectError};
 use crate::id::NodeName;
@@ -22,6 +23,9 @@ use crate::shared::commands::DirectoryCommand;
 /// Time for which a seed is dialled that may be a load balancer, and the time between two dials.
 const BALANCER_TIMEOUT: Duration = Duration::from_secs(10);
 const BALANCER_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Time for which a DNS name is looked up that has led only to new nodes. Its responses may rotate.
+const ROTATION_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Returns the name of the first node that responds at the addresses of a seed.
 pub(super) async fn identify(shared: Arc<Shared>, seed: Seed, timeout: Duration) -> Result<NodeName, ConnectError> {
@@ -43,7 +47,7 @@ pub(super) async fn identify(shared: Arc<Shared>, seed: Seed, timeout: Duration)
         }
     };
     let mut attempts = JoinSet::new();
-    for (turn, address) in (0..).zip(addresses).take(MAX_ADDRESSES) {
+    for (turn, address) in (0..).zip(addresses.clone()).take(MAX_ADDRESSES) {
         let shared = shared.clone();
         attempts.spawn(async move {
             sleep(ATTEMPT_DELAY * turn).await;
@@ -57,18 +61,12 @@ pub(super) async fn identify(shared: Arc<Shared>, seed: Seed, timeout: Duration)
             Ok(Some(Ok(Err(error)))) => errors.push(error),
             Ok(_) => break,
             Err(_) => {
-                errors.push(ConnectError::Timeout(timeout));
+                errors.push(shared.path_fault(&addresses).unwrap_or(ConnectError::Timeout(timeout)));
                 break;
             }
         }
     }
-    // The response of a node explains more than an address without one.
-    let rank = |error: &ConnectError| match error {
-        ConnectError::InvalidAddress(_) => 0,
-        ConnectError::Timeout(_) => 1,
-        _ => 2,
-    };
-    Err(errors.into_iter().max_by_key(rank).unwrap_or(ConnectError::Shutdown))
+    Err(errors.into_iter().max_by_key(ConnectError::progress).unwrap_or(ConnectError::Shutdown))
 }
 
 /// Returns the error for a seed whose certificate does not match its name, with the actual name if that can be found.
@@ -136,11 +134,12 @@ async fn name_of(shared: &Arc<Shared>, seed: &Seed) -> Option<NodeName> {
 /// Adds the other nodes at these seeds, and connects to all. An address that belongs to none of the names may be a load
 /// balancer, which has led only to new nodes so far.
 async fn find_further_nodes(shared: &Arc<Shared>, seeds: &[&Seed], names: &mut Vec<NodeName>) {
-    let deadline = Instant::now() + BALANCER_TIMEOUT;
+    let start = Instant::now();
+    let mut seen = BTreeSet::new();
     let mut attempts = JoinSet::new();
     let mut known = Vec::new();
     let mut visited = 0;
-    while !seeds.is_empty() && Instant::now() < deadline {
+    while !seeds.is_empty() && start.elapsed() < BALANCER_TIMEOUT {
         for name in &names[visited..] {
             // After a failure, the plan waits for this node.
             let _ = shared.connect(name, true).await;
@@ -153,12 +152,14 @@ async fn find_further_nodes(shared: &Arc<Shared>, seeds: &[&Seed], names: &mut V
         let mut is_complete = true;
         for seed in seeds {
             let addresses = addresses_of(shared, seed).await;
-            is_complete &= addresses.as_ref().is_some_and(|addresses| addresses.iter().all(is_known));
+            let may_rotate = matches!(seed, Seed::Dns { host, .. } if host != "localhost");
+            is_complete &= addresses.is_some() && (!may_rotate || start.elapsed() >= ROTATION_TIMEOUT);
+            seen.extend(addresses.iter().flatten().copied());
             for address in addresses.into_iter().flatten().filter(|address| !is_known(address)).take(MAX_ADDRESSES) {
-                attempts.spawn(identify(shared.clone(), Seed::Address(address), shared.config.connect_timeout));
+                attempts.spawn(identify_again(shared.clone(), address, Accepted::Authenticated));
             }
         }
-        if is_complete {
+        if is_complete && seen.iter().all(is_known) {
             return;
         }
         sleep(BALANCER_INTERVAL).await;
@@ -172,6 +173,20 @@ async fn find_further_nodes(shared: &Arc<Shared>, seeds: &[&Seed], names: &mut V
                 names.push(name);
             }
         }
+    }
+}
+
+/// Dials an address that may be a load balancer. A firewall may pass only the port of the node, which is the fallback.
+pub(super) async fn identify_again(
+    shared: Arc<Shared>,
+    address: SocketAddr,
+    accepted: Accepted,
+) -> Result<NodeName, ConnectError> {
+    match identify_from_new_port(&shared, address, accepted).await {
+        Err(ConnectError::Timeout(_) | ConnectError::CannotSend { .. }) => {
+            identify_address(&shared, address, accepted).await
+        }
+        identified => identified,
     }
 }
 

@@ -130,6 +130,16 @@ pub enum HealthIssue {
         /// Error of the last direct dial.
         error: ConnectError,
     },
+    /// A direct dial of a live member, or any dial while this node is alone, has failed with
+    /// [`ConnectError::CannotSend`] or [`ConnectError::WrongSource`]. The issue ends when the path works, or 10 minutes
+    /// after the last attempt.
+    #[non_exhaustive]
+    PathFault {
+        /// The node that was dialled, or `None` for a seed without a name.
+        peer: Option<crate::id::NodeName>,
+        /// The cause and its remedy.
+        error: ConnectError,
+    },
 }
 
 impl fmt::Display for HealthIssue {
@@ -137,6 +147,8 @@ impl fmt::Display for HealthIssue {
         let names = |nodes: &[NodeId]| nodes.iter().map(|node| node.name().as_str()).collect::<Vec<_>>().join(", ");
         match self {
             Self::Alone => f.write_str("no other member is alive"),
+            Self::PathFault { peer: Some(peer), error } => write!(f, "no direct path to {peer}: {error}"),
+            Self::PathFault { peer: None, error } => write!(f, "no direct path to a seed: {error}"),
             Self::NoGate { error: None } => f.write_str("not connected to a gate"),
             Self::NoGate { error: Some(error) } => write!(f, "not connected to a gate: {}", error.with_cause()),
             Self::Revocations { reason } => write!(f, "no current list of revocations: {reason}"),
@@ -192,6 +204,7 @@ pub(crate) fn health(shared: &Shared) -> Health {
     let mut connected_but_dead: Vec<_> =
         sessions.iter().map(|session| &session.peer).filter(is_dead).cloned().collect();
     connected_but_dead.sort();
+    let faults = shared.path_faults().into_iter().map(|(peer, error)| HealthIssue::PathFault { peer, error });
     let config = &shared.config.membership;
     let other_issues = [
         expires_soon(&shared.tls).map(|at| HealthIssue::CertificateExpires { at }),
@@ -207,7 +220,7 @@ pub(crate) fn health(shared: &Shared) -> Health {
         connected_but_dead,
         shared.members.score(),
         config.max_health_score,
-        other_issues.into_iter().flatten().chain(relayed).chain(stalls(shared)),
+        other_issues.into_iter().flatten().chain(relayed).chain(stalls(shared)).chain(faults),
     )
 }
 

@@ -331,6 +331,9 @@ impl NodeBuilder {
     /// [`kept_connections`](crate::config::MembershipConfig::kept_connections). Other members reach it with their help:
     /// a relay asks it to dial the member, or forwards packets if the member cannot be dialled either. The first call
     /// to the node therefore takes a few round trips longer.
+    ///
+    /// Without [`bind`](Self::bind), the node uses the IP address in its name while its host has that address, and
+    /// otherwise a free port on all addresses of that IP version. A name on loopback always stays on loopback.
     pub fn outbound_only(mut self) -> Self {
         self.flags.not_dialable = true;
         self

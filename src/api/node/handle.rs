@@ -77,7 +77,8 @@ impl Node {
         self.guard.shared.id()
     }
 
-    /// Returns the local address of the QUIC endpoint.
+    /// Returns the local address of the QUIC endpoint at the start. An [outbound-only](crate::node::NodeBuilder::outbound_only)
+    /// node may change it later.
     pub fn local_addr(&self) -> SocketAddr {
         self.guard.address
     }

@@ -49,11 +49,39 @@ pub fn local_ip_toward(peer: SocketAddr) -> io::Result<IpAddr> {
     Ok(connect(peer)?.local_addr()?.ip())
 }
 
+/// Returns whether this machine has an address. An unrelated error, such as a lack of descriptors, counts as `true`.
+pub(crate) fn has_address(ip: IpAddr) -> bool {
+    use io::ErrorKind::{AddrNotAvailable, InvalidInput, NetworkUnreachable};
+    let connected = connect_from(ip, (ip, 9).into());
+    !connected.is_err_and(|error| matches!(error.kind(), AddrNotAvailable | InvalidInput | NetworkUnreachable))
+}
+
+/// Returns the error of the routing table for packets from `own` to `peer`. It does not show a firewall.
+pub(crate) fn refusal(own: IpAddr, peer: SocketAddr) -> Option<io::Error> {
+    use io::ErrorKind::{AddrNotAvailable, HostUnreachable, NetworkDown, NetworkUnreachable};
+    // Linux sends packets from `::1` to other hosts, which drop them.
+    if own.to_canonical().is_loopback() && !has_address(peer.ip()) {
+        return Some(NetworkUnreachable.into());
+    }
+    let connected = if own.is_unspecified() { connect(peer) } else { connect_from(own, peer) };
+    connected
+        .err()
+        .filter(|error| matches!(error.kind(), AddrNotAvailable | HostUnreachable | NetworkDown | NetworkUnreachable))
+}
+
 /// Connecting a UDP socket sends nothing, but selects a route.
-fn connect(mut peer: SocketAddr) -> io::Result<UdpSocket> {
+fn connect(peer: SocketAddr) -> io::Result<UdpSocket> {
+    connect_from(unspecified(peer.ip().to_canonical()), peer)
+}
+
+/// Returns the address that stands for all addresses of the same IP version.
+pub(crate) fn unspecified(like: IpAddr) -> IpAddr {
+    if like.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() }
+}
+
+fn connect_from(own: IpAddr, mut peer: SocketAddr) -> io::Result<UdpSocket> {
     peer.set_ip(peer.ip().to_canonical());
-    let any: IpAddr = if peer.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
-    let socket = UdpSocket::bind((any, 0))?;
+    let socket = UdpSocket::bind((own.to_canonical(), 0))?;
     socket.connect(peer)?;
     Ok(socket)
 }

@@ -25,6 +25,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::batches;
+use crate::transport::packets::canonical;
 use crate::util::sync::lock;
 
 const MAGIC: [u8; 7] = [0xd1, 0x57, 0x9e, 0x0b, 0x6c, 0xa3, 0x25];
@@ -79,6 +80,8 @@ struct Received {
     is_stopping: bool,
     small_echoes: u32,
     has_large_echo: bool,
+    /// Sender of the last small echo.
+    source: Option<SocketAddr>,
 }
 
 /// State of the notices of one socket.
@@ -145,7 +148,7 @@ impl Notices {
         };
         // quinn must not respond to it.
         datagram.fill(0);
-        let record = |change: fn(&mut Received)| {
+        let record = |change: &dyn Fn(&mut Received)| {
             if let Some(dial) = lock(&self.dials).get(&nonce) {
                 dial.send_modify(change);
             }
@@ -158,10 +161,13 @@ impl Notices {
                     self.has_unrecognized.notify_one();
                 }
             }
-            Some(Notice::Stopping) => record(|received| received.is_stopping = true),
+            Some(Notice::Stopping) => record(&|received| received.is_stopping = true),
             Some(Notice::Probe) if matches!(size, SMALL | LARGE) => self.send(Notice::Echo, nonce, size, from),
-            Some(Notice::Echo) if size == LARGE => record(|received| received.has_large_echo = true),
-            Some(Notice::Echo) => record(|received| received.small_echoes = received.small_echoes.saturating_add(1)),
+            Some(Notice::Echo) if size == LARGE => record(&|received| received.has_large_echo = true),
+            Some(Notice::Echo) => record(&|received| {
+                received.small_echoes = received.small_echoes.saturating_add(1);
+                received.source = Some(canonical(from.addr));
+            }),
             Some(Notice::Probe) | None => {}
         }
     }
@@ -177,6 +183,11 @@ pub(crate) struct DialNotices<'a> {
 impl DialNotices<'_> {
     pub(crate) fn is_stopping(&self) -> bool {
         self.received.borrow().is_stopping
+    }
+
+    /// Returns the address from which the probes of [`is_path_narrow`](Self::is_path_narrow) have returned.
+    pub(crate) fn source(&self) -> Option<SocketAddr> {
+        self.received.borrow().source
     }
 
     /// Waits for [`Notice::Stopping`].

@@ -44,7 +44,6 @@ pub(crate) struct Reports {
 }
 
 impl Reports {
-    #[cfg(any(test, target_os = "linux"))]
     pub(crate) fn new() -> Arc<Self> {
         Self::with(None)
     }

@@ -16,6 +16,7 @@ use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
 use super::ports::Reports;
+use crate::transport::path::faults::PathFaults;
 use crate::util::handoff;
 use crate::util::sync::lock;
 
@@ -35,6 +36,7 @@ pub(crate) struct Socket {
     /// destination can cause, for example with a blackhole route.
     max_segments: AtomicUsize,
     reports: Arc<Reports>,
+    faults: Arc<PathFaults>,
     /// Whether a send has failed because the buffer was full.
     is_full: AtomicBool,
     /// Duplicate of the socket, which the waiting connections share. One registration cannot serve all waits: after an
@@ -44,13 +46,21 @@ pub(crate) struct Socket {
 
 impl Socket {
     /// A task must run [`Socket::watch_errors`].
-    pub(crate) fn new(socket: UdpSocket, reports: Arc<Reports>) -> io::Result<Self> {
+    pub(crate) fn new(socket: UdpSocket, reports: Arc<Reports>, faults: Arc<PathFaults>) -> io::Result<Self> {
         errors::enable(&socket);
         let state = UdpSocketState::new((&socket).into())?;
         #[allow(deprecated, reason = "it is sound, because the socket owns its descriptor and is never replaced")]
         let reader = AsyncFd::with_interest(socket, Interest::READABLE)?;
         let max_segments = AtomicUsize::new(state.max_gso_segments());
-        Ok(Self { reader, state, max_segments, reports, is_full: AtomicBool::new(false), writer: Mutex::default() })
+        Ok(Self {
+            reader,
+            state,
+            max_segments,
+            reports,
+            faults,
+            is_full: AtomicBool::new(false),
+            writer: Mutex::default(),
+        })
     }
 
     /// Keeps the error queue empty. Its entries do not wake the reader of the socket.
@@ -65,7 +75,7 @@ impl Socket {
 
     /// Sends a datagram. The only error is `WouldBlock`.
     fn send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
-        for _ in 1..SEND_ATTEMPTS {
+        for attempt in 1..=SEND_ATTEMPTS {
             match self.state.try_send((&self.reader).into(), transmit) {
                 // The queue of the interface has dropped the datagram, which congestion control must notice.
                 Err(error) if error.raw_os_error() == Some(Errno::ENOBUFS as i32) => return Ok(()),
@@ -74,11 +84,29 @@ impl Socket {
                 }
                 Err(error) if error.kind() != io::ErrorKind::WouldBlock => {
                     errors::read(&self.reader, &self.reports);
+                    if attempt == SEND_ATTEMPTS {
+                        self.record_failure(transmit, &error);
+                    }
                 }
-                result => return result,
+                Err(error) => return Err(error),
+                Ok(()) => {
+                    self.faults.on_sent(transmit.destination);
+                    break;
+                }
             }
         }
-        self.state.send((&self.reader).into(), transmit)
+        Ok(())
+    }
+
+    #[cold]
+    fn record_failure(&self, transmit: &Transmit<'_>, error: &io::Error) {
+        // Probes of the MTU may be too large, and a closed port concerns an earlier datagram.
+        if matches!(error.raw_os_error().map(Errno::from_raw), Some(Errno::EMSGSIZE | Errno::ECONNREFUSED)) {
+            return;
+        }
+        if let Ok(bound) = self.reader.get_ref().local_addr() {
+            self.faults.on_send_failed(transmit.src_ip.unwrap_or_else(|| bound.ip()), transmit.destination, error);
+        }
     }
 
     /// Sends the first packet of a rejected batch, and ends segmentation offload if that works. QUIC repeats the others.

@@ -116,12 +116,10 @@ impl Site {
     pub(super) async fn move_worker(&mut self, host: u8) {
         self.stop(&[WORKER]).await;
         let builder = self.world.builder_named(&format!("server@{}", ip(WORKER)), ip(host));
-        // Without its worker, the rows of jobs fail.
-        if let Ok(node) = builder.outbound_only().join(self.node(SEED).name()).start().await {
-            let mut process = Process::new(node.clone());
-            process.tasks.spawn(application::worker(node, self.ledger.clone()));
-            self.processes.insert(WORKER, process);
-        }
+        let node = builder.outbound_only().join(self.node(SEED).name()).start().await.unwrap();
+        let mut process = Process::new(node.clone());
+        process.tasks.spawn(application::worker(node, self.ledger.clone()));
+        self.processes.insert(WORKER, process);
     }
 
     /// Returns the hosts of the data centre.

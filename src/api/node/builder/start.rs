@@ -32,7 +32,7 @@ use crate::shared::commands::DirectoryCommand;
 use crate::shared::mailboxes::UndecodableHook;
 use crate::shared::resolvers::Resolvers;
 use crate::transport::tls::Tls;
-use crate::transport::{Endpoint, Network};
+use crate::transport::{Binding, Endpoint, Network};
 use crate::util::clock::Clock;
 use crate::util::random::Choices;
 use crate::vote_store::VoteDir;
@@ -168,7 +168,12 @@ async fn bind(options: BindOptions, run_options: &RunOptions) -> Result<Resource
     let tunnel_role = options.tunnels.into_role(network, run_options.flags)?;
     let address = options.address.unwrap_or_else(|| default_bind(&name, network, config.role));
     let bind_error = |source| StartError::Bind { address, source };
-    let endpoint = Endpoint::bind(network.clone(), address, reset_key, config).map_err(bind_error)?;
+    let ip = address.ip().to_canonical();
+    // No peer dials the address in the name of an outbound-only node. A name on loopback opens no port to the outside.
+    let may_roam =
+        options.address.is_none() && run_options.flags.not_dialable && !ip.is_loopback() && !ip.is_unspecified();
+    let binding = if may_roam { Binding::Roaming } else { Binding::Fixed };
+    let endpoint = Endpoint::bind_as(binding, network.clone(), address, reset_key, config).map_err(bind_error)?;
     let complete = || {
         let bound = endpoint.local_addr().map_err(bind_error)?;
         let port = if name.port() == 0 { bound.port() } else { name.port() };

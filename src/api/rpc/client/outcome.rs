@@ -10,7 +10,7 @@ use bytes::Bytes;
 use crate::api::message::coder::Coder;
 use crate::api::message::reading::{Slot, read};
 use crate::codec::Format;
-use crate::error::{CallError, CodecError, ConnectError, SendError};
+use crate::error::{CallError, CodecError, SendError};
 use crate::id::{NodeId, NodeName};
 use crate::session::calls::items::CallEnd;
 use crate::session::schemas::TypeInfo;
@@ -170,7 +170,7 @@ pub(crate) fn unsent(shared: &Shared, node: &NodeName, timeout: Duration) -> Sen
         // There is a connection, so the mailbox or the send buffer is full.
         return SendError::Timeout(timeout);
     }
-    SendError::NotConnected { node: node.clone(), source: Some(ConnectError::Timeout(timeout)) }
+    SendError::NotConnected { node: node.clone(), source: Some(shared.timeout_error(node, timeout)) }
 }
 
 pub(super) fn decode_response<R>(

@@ -13,7 +13,7 @@ const PACKET: &[u8] = b"\x40connection id and payload";
 const LIMIT: Duration = Duration::from_secs(60);
 
 fn bind() -> Arc<Socket> {
-    Arc::new(Socket::new(UdpSocket::bind("127.0.0.1:0").unwrap(), Reports::new()).unwrap())
+    Arc::new(Socket::new(UdpSocket::bind("127.0.0.1:0").unwrap(), Reports::new(), Arc::default()).unwrap())
 }
 
 #[tokio::test]
@@ -83,7 +83,7 @@ async fn idle_socket_passes_on_reports_for_both_ip_versions() {
         [("127.0.0.1", "127.0.0.1"), ("::1", "::1"), ("::", "::1"), ("::", "127.0.0.1"), ("::", "::ffff:127.0.0.1")];
     for (own, peer) in cases.into_iter().take(if closed_port("::1").is_ok() { cases.len() } else { 1 }) {
         let bound = crate::transport::bind_udp((own.parse::<IpAddr>().unwrap(), 0).into()).unwrap();
-        let socket = Arc::new(Socket::new(bound.into(), Reports::new()).unwrap());
+        let socket = Arc::new(Socket::new(bound.into(), Reports::new(), Arc::default()).unwrap());
         watch_errors(&socket);
         let closed = closed_port(peer).unwrap();
         let address = closed.local_addr().unwrap();

@@ -1,0 +1,56 @@
+//! Causes of failed direct dials, for errors, the log and the health.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use super::Shared;
+use crate::error::ConnectError;
+use crate::id::NodeName;
+use crate::transport::path::faults::Dialled;
+
+impl Shared {
+    /// Returns the error for a wait for a connection that has ended after `limit`, with the cause if it is known.
+    pub(crate) fn timeout_error(&self, peer: &NodeName, limit: Duration) -> ConnectError {
+        let Some(error) = self.path_fault(&self.addresses_to_dial(peer)) else { return ConnectError::Timeout(limit) };
+        self.report_path_fault(Dialled::Node(peer.clone()), &error);
+        error
+    }
+
+    /// Returns the fault of the first address, if all usable ones have a fault. Otherwise the peer may just be down.
+    pub(crate) fn path_fault(&self, addresses: &[SocketAddr]) -> Option<ConnectError> {
+        // A node with a tunnel does not depend on UDP.
+        let endpoint = self.endpoint().filter(|_| !self.config.has_tunnel)?;
+        let usable = addresses.iter().filter(|address| endpoint.has_ip_version_of(**address));
+        let faults: Option<Vec<_>> = usable.map(|address| endpoint.faults().get(*address)).collect();
+        faults?.into_iter().next()
+    }
+
+    /// Logs the error of a dial if it is a fault of the path, once for each fault.
+    pub(crate) fn report_path_fault(&self, dialled: Dialled, error: &ConnectError) {
+        let (ConnectError::CannotSend { address, .. } | ConnectError::WrongSource { dialled: address, .. }) = error
+        else {
+            return;
+        };
+        let Some(endpoint) = self.endpoint().filter(|_| !self.config.has_tunnel) else { return };
+        let peer = match &dialled {
+            Dialled::Node(name) => name.to_string(),
+            Dialled::Address if self.members.is_alone() => address.to_string(),
+            // Another address has worked, for example that of the other IP version.
+            Dialled::Address => return,
+        };
+        if endpoint.faults().blame(**address, dialled) {
+            self.event_log.no_direct_path(&peer, error);
+        }
+    }
+
+    /// Returns the reported faults of the paths to live members, or of all paths while this node is alone.
+    pub(crate) fn path_faults(&self) -> Vec<(Option<NodeName>, ConnectError)> {
+        let blamed = self.endpoint().map(|endpoint| endpoint.faults().blamed()).unwrap_or_default();
+        let is_live = |name: &NodeName| self.members.member(name).is_some_and(|member| member.state.is_live());
+        let faults = blamed.into_iter().map(|(dialled, error)| match dialled {
+            Dialled::Node(name) => (Some(name), error),
+            Dialled::Address => (None, error),
+        });
+        faults.filter(|(peer, _)| peer.as_ref().is_some_and(is_live) || self.members.is_alone()).collect()
+    }
+}
