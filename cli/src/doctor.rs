@@ -4,7 +4,9 @@ mod capabilities;
 mod entities;
 mod finding;
 mod guests;
+mod offline;
 mod outsiders;
+mod paths;
 mod queues;
 mod unreachable;
 
@@ -20,9 +22,10 @@ use tokio::time::{Instant, sleep};
 use self::finding::Severity::{Note, Problem, Warning};
 use self::finding::{Finding, summary};
 use self::outsiders::Rejections;
-use self::unreachable::unreachable;
+use self::unreachable::{NOT_RUNNING, PORT_CLOSED, unreachable, unreachable_member};
 use crate::access::Access;
 use crate::cluster::{CONNECT_TIME, Cluster, Unanswered, each};
+use crate::contact::Contact;
 use crate::output::{Failure, Output, duration, some_of};
 
 pub(crate) async fn run(access: &Access, nodes: &[String], output: &Output) -> Result<(), Failure> {
@@ -90,7 +93,7 @@ async fn examine(
         if cluster.forwarder(name).is_none()
             && let Err(error) = cluster.node.connect(name).timeout(cluster.timeout).await
         {
-            return (false, Err(unreachable(access, &name.into(), &error).await));
+            return (false, Err(unreachable_member(cluster, access, name, &error).await));
         }
         let report = report(cluster, name).await;
         let is_reachable = !matches!(report, Err(Unanswered::NotForwarded(..) | Unanswered::Failed(_)));
@@ -104,12 +107,23 @@ async fn examine(
         }
         match report {
             Ok(report) => drop(reports.insert(name, report)),
-            Err(finding) => drop(findings.insert(finding)),
+            Err(finding) => {
+                if finding.cause == PORT_CLOSED {
+                    // The member may also be one of the given contacts.
+                    let is_same = |subject: &str| Contact::parse(subject).is_ok_and(|contact| contact.denotes(&name));
+                    findings.retain(|known| known.cause != NOT_RUNNING || !is_same(&known.subject));
+                }
+                findings.insert(finding);
+            }
         }
     }
     findings.extend(members.iter().filter_map(|member| state(member, reachable.contains(member.id.name()))));
     findings.extend(reports.iter().flat_map(|(name, report)| condition(name, report)));
     findings.extend(issues(&reports));
+    // A member that the user has selected is expected to respond.
+    if selected.is_empty() {
+        offline::excuse(findings, &members, &reachable);
+    }
     findings.extend(differences(&reports));
     let inspected: Vec<_> = reports.keys().collect();
     findings.extend(capabilities::findings(cluster, &reachable, &inspected).await);
@@ -352,7 +366,8 @@ fn issues(reports: &BTreeMap<NodeName, Report>) -> Vec<Finding> {
     }
     let issues = issues.into_iter().map(|(issue, members)| {
         let advice = "The documentation of `membership::HealthIssue` explains the causes.";
-        Finding::new(Warning, "reported", some_of(&members), issue, advice)
+        let subject = some_of(&members);
+        paths::recognize(&subject, issue).unwrap_or_else(|| Finding::new(Warning, "reported", subject, issue, advice))
     });
     issues.collect()
 }

@@ -4,15 +4,45 @@ use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
+use distribute::NodeName;
 use distribute::error::{AuthError, ConnectError, TunnelStep};
+use distribute::inspect::InspectionClient;
 use futures_util::future::join_all;
 use tokio::net::UdpSocket;
 
 use super::finding::Finding;
 use super::finding::Severity::{Note, Problem};
+use super::paths;
 use crate::access::Access;
+use crate::cluster::Cluster;
 use crate::contact::Contact;
 use crate::output::explain;
+
+pub(super) const NOT_RUNNING: &str = "not-running";
+pub(super) const PORT_CLOSED: &str = "port-closed";
+
+/// Like [`unreachable()`], for a member. If the contact reaches that member, its process is not at fault.
+pub(super) async fn unreachable_member(
+    cluster: &Cluster,
+    access: &Access,
+    name: &NodeName,
+    error: &ConnectError,
+) -> Finding {
+    let finding = unreachable(access, &name.into(), error).await;
+    if !matches!(error, ConnectError::Timeout(_)) {
+        return finding;
+    }
+    let contact = cluster.contact();
+    let Ok(Ok(_)) = cluster.ask(&contact, InspectionClient::PING, name.to_string()).await else { return finding };
+    let (cause, fault) = match finding.cause {
+        NOT_RUNNING => (PORT_CLOSED, "is closed"),
+        cause => (cause, "does not respond"),
+    };
+    let text = format!("it runs and responds to {contact}, but from this host, the UDP port in its name {fault}");
+    let advice = "Publish or forward that port, with Docker by `-p HOST:PORT:PORT/udp`, and allow it in firewalls. If the \
+                  node cannot accept connections, start it with `NodeBuilder::outbound_only`.";
+    Finding::new(Problem, cause, name, text, advice)
+}
 
 /// Finds the cause of a failed connection.
 pub(super) async fn unreachable(access: &Access, name: &Contact, error: &ConnectError) -> Finding {
@@ -61,6 +91,8 @@ pub(super) async fn unreachable(access: &Access, name: &Contact, error: &Connect
         ConnectError::LookupFailed { .. } => {
             problem("name-not-dialable", &error.to_string(), "Check the DNS servers of this host.")
         }
+        ConnectError::CannotSend { .. } => paths::cannot_send(name, &error.to_string()),
+        ConnectError::WrongSource { .. } => paths::wrong_source(name, &error.to_string()),
         ConnectError::PathTooNarrow(_) => problem(
             "small-mtu",
             "it responds to small packets, but those of 1200 bytes are dropped",
@@ -99,9 +131,10 @@ pub(super) async fn unreachable(access: &Access, name: &Contact, error: &Connect
             "Check the URL, forwarded ports and HTTPS_PROXY. The member needs `NodeBuilder::listen_for_tunnels`.",
         ),
         _ if !access.has_tunnel() && is_port_closed(name).await => problem(
-            "not-running",
+            NOT_RUNNING,
             "no process listens on its UDP port",
-            "Start the process, or check the port in the name of the node. `distribute force-leave` removes a dead member.",
+            "Start the process. If it runs, check the port in the name of the node, and that its container publishes this UDP \
+             port. `distribute force-leave` removes a dead member.",
         ),
         error => Finding::new(
             Problem,

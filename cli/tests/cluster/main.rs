@@ -25,6 +25,7 @@ mod entities;
 mod feeds;
 mod guests;
 mod maintenance;
+mod paths;
 mod queues;
 mod terminal;
 mod tunnel;
