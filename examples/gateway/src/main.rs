@@ -11,6 +11,7 @@
 //!
 //! The settings are environment variables:
 //! - `NODE_NAME`: `name@host`, where other nodes reach the host. An IPv6 address needs brackets.
+//! - `BIND_ADDRESS`: local IP address and UDP port, if they differ from the name: `0.0.0.0:4370` behind a published port.
 //! - `TUNNEL_ADDRESS`: IP address and TCP port for tunnels, such as the tunnel of the tool. By default there is none.
 //! - `HTTP_ADDRESS`: address of the HTTP server. The default is `127.0.0.1:8080`.
 //! - `COOKIE_FILE`: file with the cookie. By default, `cluster.cookie` is created in the working directory.
@@ -133,6 +134,9 @@ async fn start_node() -> Result<(Node, Option<Election>), Box<dyn Error>> {
         .bootstrap_expect(settings::value("NODES", "1")?);
     for seed in settings::list("SEEDS", str::parse::<Seed>)? {
         builder = builder.join(seed.to_string());
+    }
+    if let Some(address) = settings::optional("BIND_ADDRESS")? {
+        builder = builder.bind(address);
     }
     if let Some(address) = settings::optional("TUNNEL_ADDRESS")? {
         builder = builder.listen_for_tunnels(address);
