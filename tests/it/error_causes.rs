@@ -205,3 +205,20 @@ async fn log_names_the_field_that_a_conversion_refuses() {
     }
     assert!(!log.text().contains("confidential"));
 }
+
+#[tokio::test(start_paused = true)]
+async fn rejections_of_a_healthy_cluster_are_no_warnings() {
+    const SERVED: Method<(), ()> = Method::new("served");
+    let (log, _guard) = Log::capture(Level::DEBUG);
+    let (a, b) = World::new(1).pair().await;
+    b.handle(SERVED, |()| async {}).unwrap();
+    for absent in ["distribute.inspection.gates", "distributed"] {
+        a.call(b.name(), Method::<(), ()>::new(absent), ()).await.unwrap_err();
+    }
+    // The rate limit would hide a warning.
+    tokio::time::sleep(secs(2)).await;
+    b.drain().await;
+    assert_eq!(a.call(b.name(), SERVED, ()).await, Err(CallError::ShuttingDown));
+    let levels: Vec<_> = log.with_message("call rejected").iter().map(|line| line.level).collect();
+    assert_eq!(levels, [Level::DEBUG, Level::WARN, Level::DEBUG]);
+}

@@ -113,7 +113,7 @@ async fn balancer_that_leads_to_another_new_node_is_tried_again() {
 
 #[tokio::test(start_paused = true)]
 async fn dns_name_that_first_has_only_the_own_address_is_looked_up_again() {
-    for (change, is_founder) in [(kit::millis(3800), false), (kit::millis(4800), true)] {
+    for (change, is_founder) in [(kit::millis(3300), false), (kit::millis(4800), true)] {
         let world = World::new(1);
         let _running = world.node("z", 1).await;
         world.network.set_dns("rotating", &[ip(2)]);

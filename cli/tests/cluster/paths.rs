@@ -17,7 +17,8 @@ fn live_member_with_a_closed_port_is_not_reported_as_stopped() {
         let causes = texts(findings, "cause");
         causes.contains(&"port-closed") && !causes.contains(&"not-running")
     });
-    assert!(!texts(&cluster.json("events"), "message").contains(&"call rejected"));
+    let (_, events, _) = cluster.run("events a");
+    assert!(events.contains("session started") && !events.contains("call rejected"), "{events}");
 }
 
 #[test]

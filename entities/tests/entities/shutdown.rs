@@ -385,17 +385,3 @@ async fn actors_that_keep_calling_their_node_do_not_delay_its_shutdown() {
     }
     within(millis(500), node.shutdown()).await;
 }
-
-#[tokio::test(start_paused = true)]
-async fn clean_stop_warns_of_no_rejected_call() {
-    let (log, _guard) = kit::log::Log::capture_target("distribute::call", tracing::Level::DEBUG);
-    let cluster = Cluster::new().await;
-    let node = all_in_one(&cluster, secs(5)).await;
-    Queues::new(&cluster.seed).host(cluster.store.clone()).await.unwrap();
-    let (user, _results) = User::new(&node, millis(300)).await;
-    user.start_job().await;
-    tokio::join!(node.shutdown(), cluster.seed.shutdown());
-    let rejections = [log.with_message("call rejected"), log.with_message("cast failed")].concat();
-    assert!(!rejections.is_empty());
-    assert!(rejections.iter().all(|line| line.level == tracing::Level::DEBUG), "{rejections:?}");
-}

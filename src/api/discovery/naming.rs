@@ -25,7 +25,7 @@ const BALANCER_TIMEOUT: Duration = Duration::from_secs(10);
 const BALANCER_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Time for which a DNS name is looked up that has led only to new nodes. Its responses may rotate.
-const ROTATION_TIMEOUT: Duration = Duration::from_secs(3);
+const ROTATION_TIMEOUT: Duration = Duration::from_millis(2500);
 
 /// Returns the name of the first node that responds at the addresses of a seed.
 pub(super) async fn identify(shared: Arc<Shared>, seed: Seed, timeout: Duration) -> Result<NodeName, ConnectError> {
