@@ -1,7 +1,7 @@
 //! A publisher and a subscription, on a member or on a guest.
 
 use distribute::Node;
-use distribute_feeds::{Change, Feed, Publisher, Subscription};
+use distribute_feeds::{Change, Feed, Latest, Publisher, Subscription};
 use serde_json::{Value, json};
 
 use crate::{LONG, Result};
@@ -12,6 +12,7 @@ pub(crate) const PRICES: Feed<u64> = Feed::new("compat.prices").keep_latest();
 pub(crate) struct Feeds {
     publisher: Option<Publisher<u64>>,
     subscription: Option<Subscription<u64>>,
+    map: Option<Latest<u64>>,
 }
 
 impl Feeds {
@@ -22,6 +23,20 @@ impl Feeds {
             ["flush"] => self.publisher(node)?.flush().timeout(LONG).await?,
             ["subscribe", pattern] => self.subscription = Some(PRICES.subscribe(node, pattern).await?),
             ["next"] => return self.next().await,
+            ["fill", count] => {
+                for value in 1..=count.parse::<u64>()? {
+                    self.publisher(node)?.publish(format!("many/{}", value % 5000), &value)?;
+                }
+            }
+            ["map", pattern] => self.map = Some(PRICES.latest(node, pattern).await?),
+            ["await", key, value] => {
+                let map = self.map.as_mut().ok_or("no map")?;
+                let value = value.parse()?;
+                while map.get(key) != Some(value) {
+                    map.next().await.ok_or("the map has ended")?;
+                }
+                return Ok(json!(map.to_map().len()));
+            }
             _ => panic!("unknown command {words:?}"),
         }
         Ok(Value::Null)

@@ -8,6 +8,7 @@ use crate::harness::{Build, Cluster, Process, call_between, new_database, output
 
 in_both_orders!(
     feed_delivers_until_its_publisher_has_stopped,
+    map_and_subscription_share_a_busy_publisher,
     queues_move_between_the_builds,
     running_job_survives_the_hosts_of_both_builds,
     stored_messages_arrive,
@@ -38,6 +39,23 @@ fn feed_delivers_until_its_publisher_has_stopped(publisher: Build, subscriber: B
     for expected in [json!(["tea/green", null]), json!(["tea/black", 3]), json!("Cleared")] {
         assert_eq!(subscriber.run("feeds next"), expected);
     }
+    subscriber.stop();
+}
+
+/// The values exceed a page and the first window, and most of them are replaced.
+fn map_and_subscription_share_a_busy_publisher(publisher: Build, subscriber: Build) {
+    let cluster = Cluster::new();
+    let publisher = cluster.start(publisher, "publisher", "");
+    run_all(&publisher, &["feeds fill 20000"]);
+    let subscriber = cluster.join(subscriber, "subscriber", &publisher, "");
+    run_all(&subscriber, &["feeds map **", "feeds subscribe tea"]);
+    assert_eq!(subscriber.run("feeds await many/0 20000"), 5000);
+    run_all(&publisher, &["feeds fill 30000", "feeds remove many/1", "feeds publish tea 1", "feeds publish tea 2"]);
+    assert_eq!(subscriber.run("feeds await tea 2"), 5000);
+    for value in [1, 2] {
+        assert_eq!(subscriber.run("feeds next"), json!(["tea", value]));
+    }
+    publisher.stop();
     subscriber.stop();
 }
 
@@ -135,6 +153,8 @@ pub(crate) fn use_files_of_guests(cluster: &Cluster, gate: Build, guest: Build) 
     assert_eq!(member.run("queues receive direct"), json!(["local", "direct"]));
     run_all(&device, &["guests feeds subscribe down", "guests feeds publish up 2"]);
     assert_eq!(device.run("guests feeds next"), json!(["down", 1]));
+    run_all(&device, &["guests feeds map down"]);
+    assert_eq!(device.run("guests feeds await down 1"), 1);
     assert_eq!(member.run("feeds next"), json!(["up", 2]));
     device.run("guests shutdown");
     assert_eq!(member.run("feeds next"), json!(["up", null]));

@@ -114,7 +114,8 @@ impl<T: Message> Feed<T> {
 
     /// Returns a map of the latest values that match a [pattern](Self::subscribe), which keeps itself current.
     ///
-    /// Waits until the map has the values of the publishers that this node knows and can reach.
+    /// Waits until the map has the values of the publishers that this node knows and can reach, at any rate of updates.
+    /// [`Node::health`] names a publisher whose own declaration lacks `keep_latest`.
     ///
     /// # Errors
     /// [`FeedError::NoLatestValues`] without [`keep_latest`](Self::keep_latest), and the errors of [`Subscribe`].

@@ -5,7 +5,7 @@ use distribute::error::ParseError;
 use crate::error::FeedError;
 
 /// Maximum length of a key or pattern, in bytes.
-const MAX_LEN: usize = 255;
+pub(crate) const MAX_LEN: usize = 255;
 
 /// The segment of a pattern that matches one segment.
 pub(crate) const ONE: &[u8] = b"*";
@@ -59,6 +59,11 @@ pub fn check_pattern(pattern: &str) -> Result<(), FeedError> {
         }
     }
     Ok(())
+}
+
+/// Returns whether a segment without a wildcard follows a wildcard.
+pub(crate) fn has_inner_wildcard(pattern: &[u8]) -> bool {
+    Segments(pattern).skip_while(|segment| *segment != ONE).any(|segment| segment != ONE && segment != REST)
 }
 
 pub(crate) fn matches(pattern: &[u8], key: &[u8]) -> bool {

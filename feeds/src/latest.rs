@@ -9,16 +9,19 @@ use std::pin::Pin;
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker, ready};
 
-use distribute::{Message, Node};
+use distribute::__companion::{is_guest, silence};
+use distribute::{MailboxId, Message, Node};
 use futures_core::Stream;
-use tokio::task::coop;
+use tokio::task::{JoinSet, coop};
+use tokio::time::{Instant, sleep_until};
 
 use self::table::Table;
 use crate::error::FeedError;
 use crate::event::{Change, Gap};
 use crate::lock;
-use crate::subscriber::Task;
+use crate::subscriber::start::response_timeout;
 use crate::subscription::{Subscribe, Subscription};
+use crate::task::Task;
 
 /// The latest value of each key that matches a pattern, created by [`Feed::latest`](crate::Feed::latest).
 ///
@@ -27,7 +30,8 @@ use crate::subscription::{Subscribe, Subscription};
 ///
 /// The map has a key while any publisher has it. Among several values, it prefers the value received last from a
 /// current publisher. The values of an unreachable publisher stay as [outdated](Self::is_outdated), until that publisher
-/// returns or is known to have ended, or until another one removes a newer value.
+/// returns or is known to have ended, unless another one has replaced them.
+/// On a slow path, the map skips replaced values.
 /// A value that this build cannot decode counts as removed.
 #[must_use = "dropping the map ends its subscription"]
 pub struct Latest<T> {
@@ -44,43 +48,71 @@ struct Shared<T> {
 /// The task's handle. Dropping it ends the changes, also after a panic of a decoder.
 struct Writer<T>(Arc<Mutex<Shared<T>>>);
 
-impl<T> Writer<T> {
-    fn change(&self, change: impl FnOnce(&mut Shared<T>)) {
-        let mut shared = lock(&self.0);
-        change(&mut shared);
-        let reader = shared.reader.take();
-        drop(shared);
-        reader.into_iter().for_each(Waker::wake);
-    }
+/// Changes the map, and then wakes its reader.
+fn change<T, R>(shared: &Mutex<Shared<T>>, change: impl FnOnce(&mut Shared<T>) -> R) -> R {
+    let mut shared = lock(shared);
+    let result = change(&mut shared);
+    let reader = shared.reader.take();
+    drop(shared);
+    reader.into_iter().for_each(Waker::wake);
+    result
 }
 
 impl<T> Drop for Writer<T> {
     fn drop(&mut self) {
-        self.change(|shared| shared.has_stopped = true);
+        change(&self.0, |shared| shared.has_stopped = true);
     }
 }
 
 impl<T: Message> Latest<T> {
     pub(crate) async fn start(node: &Node, subscribe: Subscribe<T>) -> Result<Self, FeedError> {
-        let (mut events, publishers) = subscribe.start().await?;
+        let (mut events, publishers) = subscribe.for_map().start().await?;
         let mut awaited = BTreeSet::from_iter(publishers);
-        let mut table = Table::default();
+        let mut table = Table::new(!is_guest(node));
         while !awaited.is_empty() {
             let (event, has_ended) = poll_fn(|context| events.poll_event(context)).await.ok_or(FeedError::Shutdown)?;
-            // After an overrun, the publisher may stay faster than the path.
-            if let Change::Current | Change::Interrupted | Change::Cleared | Change::Gap(Gap::Overrun) = event.change {
+            // A publisher that overruns a map sends no sweeps, and may stay faster than the path.
+            if has_ended || matches!(event.change, Change::Current | Change::Interrupted | Change::Gap(Gap::Overrun)) {
                 awaited.remove(&event.publisher);
             }
             table.apply(event, has_ended);
         }
         let shared = Arc::new(Mutex::new(Shared { table, reader: None, has_stopped: false }));
-        Ok(Self { _task: Task::spawn(node, keep_current(events, Writer(shared.clone()))), shared })
+        Ok(Self { _task: Task::spawn(node, keep_current(node.clone(), events, Writer(shared.clone()))), shared })
     }
 }
 
-async fn keep_current<T: Message>(mut events: Subscription<T>, writer: Writer<T>) {
-    while let Some((event, has_ended)) = poll_fn(|context| events.poll_event(context)).await {
-        writer.change(|shared| shared.table.apply(event, has_ended));
+async fn keep_current<T: Message>(node: Node, mut events: Subscription<T>, writer: Writer<T>) {
+    let mut confirmations = JoinSet::new();
+    let mut to_confirm = lock(&writer.0).table.take_to_confirm();
+    loop {
+        for publisher in to_confirm {
+            while confirmations.try_join_next().is_some() {}
+            confirmations.spawn(confirm(node.clone(), publisher, writer.0.clone()));
+        }
+        let Some((event, has_ended)) = poll_fn(|context| events.poll_event(context)).await else { return };
+        to_confirm = change(&writer.0, |shared| {
+            shared.table.apply(event, has_ended);
+            shared.table.take_to_confirm()
+        });
+    }
+}
+
+/// Pings the node of a publisher while that has unconfirmed values.
+async fn confirm<T>(node: Node, publisher: MailboxId, shared: Arc<Mutex<Shared<T>>>) {
+    let peer = publisher.node();
+    loop {
+        let limit = response_timeout(&node, peer);
+        let started = Instant::now();
+        // Any acknowledgement counts. The response alone could come from a later generation.
+        let _ = node.ping(peer.name()).timeout(limit).await;
+        if silence(&node, peer).is_some_and(|silence| silence <= started.elapsed()) {
+            return change(&shared, |shared| shared.table.end_confirmation(&publisher));
+        }
+        if !change(&shared, |shared| shared.table.on_confirmation_overdue(&publisher)) {
+            return;
+        }
+        sleep_until(started + limit).await;
     }
 }
 

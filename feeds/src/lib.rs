@@ -41,6 +41,7 @@ mod subscription;
 mod guests;
 mod serve;
 mod subscriber;
+mod task;
 
 // State that handles and tasks share.
 #[cfg(feature = "metrics")]
@@ -52,6 +53,7 @@ mod log;
 mod pager;
 mod queue;
 mod router;
+mod window;
 
 // Values.
 mod error;

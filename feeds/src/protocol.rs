@@ -1,6 +1,7 @@
 //! The call of a subscribing node to a publisher. `docs/protocol.md` describes its order.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use distribute::rpc::RequestStream;
 use distribute::{Bytes, Group, Message, Method};
@@ -18,7 +19,12 @@ pub const SUBSCRIBERS_PREFIX: &str = "distribute.feeds.subscribers.";
 pub const STATS: Method<String, Vec<PublisherStats>> = Method::new("distribute.feeds.stats");
 
 /// The call ends without a page if the publisher does not exist.
-pub(crate) const FOLLOW: Method<Open, Response, RequestStream<Request>> = Method::new("distribute.feeds.follow");
+pub(crate) const FOLLOW: Follow = Method::new("distribute.feeds.follow-2");
+
+/// The call of 0.1.3. It has no hello, pings, early pages, maps or [`Position::Since`].
+pub(crate) const OLD_FOLLOW: Follow = Method::new("distribute.feeds.follow");
+
+pub(crate) type Follow = Method<Open, Response, RequestStream<Request>>;
 
 /// Maximum size of an encoded value, in bytes.
 pub(crate) const MAX_VALUE_SIZE: usize = 1 << 20;
@@ -64,6 +70,8 @@ pub(crate) enum Request {
     Attach {
         id: SubscriptionId,
         pattern: String,
+        #[serde(default)]
+        is_map: bool,
     },
     /// Starts the shared pages after this number.
     Start {
@@ -79,8 +87,12 @@ pub(crate) enum Request {
         pattern: String,
         from: Position,
         room: u64,
+        #[serde(default)]
+        is_map: bool,
     },
     Progress(Progress),
+    /// The response to each [`Response::Ping`].
+    Pong,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -98,6 +110,11 @@ pub(crate) enum Position {
     /// The latest values before the history, and then each publication.
     History,
     At(Cursor),
+    /// The latest values, and then each publication from this age of the publisher on, but none up to the number `after`.
+    Since {
+        age: Duration,
+        after: u64,
+    },
 }
 
 /// Place of a reader in the publications, whose numbers start at 1.
@@ -107,11 +124,27 @@ pub(crate) struct Cursor {
     pub(crate) after: u64,
     /// Up to this number, the reader needs only latest values.
     pub(crate) snapshot: u64,
+    pub(crate) sweep: Option<Sweep>,
+}
+
+/// One pass of a map over the changed keys, in the order of their slots. In the order of publications, a slow reader would
+/// never reach a key that changes often.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Sweep {
+    /// The newest number at its start. At its end, the map lacks no change up to this number.
+    pub(crate) until: u64,
+    /// The next slot.
+    pub(crate) slot: u32,
 }
 
 impl Cursor {
     pub(crate) fn after(after: u64) -> Self {
-        Self { after, snapshot: 0 }
+        Self { after, ..Self::default() }
+    }
+
+    /// Returns the cursor of a reader that has nothing yet.
+    pub(crate) fn with_snapshot(snapshot: u64) -> Self {
+        Self { snapshot, ..Self::default() }
     }
 
     /// Returns the number after which the reader needs each publication.
@@ -126,11 +159,22 @@ pub(crate) enum Response {
     /// The first records of the next page, if that is too large for one message.
     Part(Bytes),
     Page(Page),
+    /// The first response.
+    Hello(Hello),
+    Ping,
+}
+
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(crate) struct Hello {
+    /// Time since the start of the publisher.
+    pub(crate) age: Duration,
+    pub(crate) newest: u64,
+    pub(crate) keeps_latest: bool,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Page {
-    /// `None` for a shared page.
+    /// `None` for a shared or early page.
     pub(crate) own: Option<OwnPage>,
     /// Number up to which the shared pages are complete.
     pub(crate) shared: u64,
@@ -143,6 +187,18 @@ pub(crate) struct Page {
     /// Whether the publisher has ended.
     pub(crate) is_last: bool,
     pub(crate) records: Bytes,
+    pub(crate) early: Option<EarlyPage>,
+    /// Whether the page is a part of a [`Sweep`]. Its records can have any number up to `newest`.
+    #[serde(default)]
+    pub(crate) is_sweep: bool,
+}
+
+/// A page ahead of the shared ones, for the attached subscriptions with one pattern. A sweep is for the maps among them, and
+/// any other page for the rest.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct EarlyPage {
+    pub(crate) pattern: String,
+    pub(crate) next: Cursor,
 }
 
 /// A response to a [`Request::Read`].
@@ -176,6 +232,8 @@ pub(crate) enum Record<'a> {
     Hole,
     /// An envelope without a body. The headers of a call are numbered from 0.
     Header(&'a [u8]),
+    /// The key of the next record has a later publication, so maps skip that record.
+    Replaced,
     Value {
         key: &'a [u8],
         header: u8,
@@ -187,12 +245,14 @@ const REMOVED: u8 = 0;
 const HOLE: u8 = 1;
 const HEADER: u8 = 2;
 const FIRST_VALUE: u8 = 3;
+const REPLACED: u8 = u8::MAX;
 
 impl<'a> Record<'a> {
     pub(crate) fn encode(self) -> Encoded {
         let (kind, key, body): (_, &[u8], &[u8]) = match self {
             Self::Removed { key } => (REMOVED, key, &[]),
             Self::Hole => (HOLE, &[], &[]),
+            Self::Replaced => (REPLACED, &[], &[]),
             Self::Header(envelope) => (HEADER, &[], envelope),
             Self::Value { key, header, body } => (FIRST_VALUE + header, key, body),
         };
@@ -207,13 +267,14 @@ impl<'a> Record<'a> {
             REMOVED => Self::Removed { key },
             HOLE => Self::Hole,
             HEADER => Self::Header(body),
-            FIRST_VALUE.. => Self::Value { key, header: kind - FIRST_VALUE, body },
+            REPLACED => Self::Replaced,
+            FIRST_VALUE..REPLACED => Self::Value { key, header: kind - FIRST_VALUE, body },
         })
     }
 }
 
 /// A record that this node has encoded. Clones share the bytes.
-#[derive(Clone)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Encoded(Arc<[u8]>);
 
 impl Encoded {
@@ -223,6 +284,10 @@ impl Encoded {
 
     pub(crate) fn is_hole(&self) -> bool {
         self.0[0] == HOLE
+    }
+
+    pub(crate) fn is_removal(&self) -> bool {
+        self.0[0] == REMOVED
     }
 
     pub(crate) fn key(&self) -> &[u8] {
@@ -263,8 +328,8 @@ pub(crate) fn read_records(mut bytes: &[u8]) -> Result<Vec<(u64, Record<'_>)>, V
     let mut records = Vec::new();
     let mut number = 0u64;
     while !bytes.is_empty() {
-        // A hole may precede each publication, and may end the page.
-        if records.len() > 2 * PAGE_LEN + MAX_HEADERS {
+        // A hole and a mark may precede each publication, and a hole may end the page.
+        if records.len() > 3 * PAGE_LEN + MAX_HEADERS {
             return Err(Violation);
         }
         number = number.checked_add(take_number(&mut bytes)?).ok_or(Violation)?;
@@ -297,17 +362,19 @@ mod tests {
             (1, Record::Value { key: b"k", header: 0, body: b"v" }),
             (129, Record::Hole),
             (256, Record::Removed { key: b"k" }),
+            (257, Record::Replaced),
         ];
         let mut writer = RecordWriter::default();
         records.iter().for_each(|(number, record)| writer.push(*number, &record.encode()));
-        assert_eq!(writer.bytes, b"\x01\x03\x02\0h\0\x04\x03\x01kv\x80\x01\x02\x01\0\x7f\x03\0\x01k");
+        assert_eq!(writer.bytes, b"\x01\x03\x02\0h\0\x04\x03\x01kv\x80\x01\x02\x01\0\x7f\x03\0\x01k\x01\x02\xff\0");
         assert_eq!(read_records(&writer.bytes), Ok(records.into()));
         assert_eq!(read_records(&writer.bytes[..4]), Err(Violation));
     }
 
     #[test]
     fn messages_stay_compatible() {
-        let shapes = distribute::message::Shapes::new().method(FOLLOW).message::<Request>().method(STATS);
+        let shapes =
+            distribute::message::Shapes::new().method(FOLLOW).method(OLD_FOLLOW).message::<Request>().method(STATS);
         shapes.check(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/shapes.txt")).unwrap();
     }
 }

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::task::Waker;
+use std::time::Duration;
 
 use distribute::message::Envelope;
 use distribute::{Bytes, MailboxId};
@@ -58,9 +59,24 @@ impl Item {
     }
 }
 
+/// The publications that a subscription needs, beside the latest values.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Kind {
+    /// Each one since its start.
+    #[default]
+    Live,
+    /// Also those in the history.
+    Replay,
+    /// Only the last one of each key.
+    Map,
+}
+
 #[derive(Default)]
 pub(crate) struct Queue {
     pub(crate) pattern: String,
+    pub(crate) kind: Kind,
+    /// Start of the subscription, on the clock of its router.
+    pub(crate) began: Duration,
     /// Whether a guest reads it. Such a buffer is smaller, and publishers do not wait for it.
     pub(crate) is_for_guest: bool,
     items: VecDeque<Arc<Item>>,
@@ -143,6 +159,10 @@ impl Queues {
     pub(crate) fn find(&self, key: &str, found: &mut Vec<SubscriptionId>) {
         let searched = self.by_pattern.patterns_for(key.as_bytes(), usize::MAX, |ids| found.extend(ids));
         searched.expect("the search has no limit");
+    }
+
+    pub(crate) fn with_pattern(&mut self, pattern: &str) -> Vec<SubscriptionId> {
+        self.by_pattern.get_mut(pattern.as_bytes()).map_or_else(Vec::new, |ids| ids.iter().copied().collect())
     }
 
     pub(crate) fn push(&mut self, id: SubscriptionId, item: Arc<Item>) {

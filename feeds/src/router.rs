@@ -1,23 +1,28 @@
 //! The subscriptions of a node to one feed, and their place at each publisher.
 
 pub(crate) mod link;
+mod lost;
 pub(crate) mod page;
 #[cfg(test)]
 mod tests;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
+use std::time::Duration;
 
 use distribute::MailboxId;
 
 use self::link::Link;
-use crate::protocol::{Position, SubscriptionId};
-use crate::queue::{Item, Queues};
+use self::lost::Lost;
+use crate::protocol::SubscriptionId;
+use crate::queue::{Item, Kind, Queues};
 
+/// Its times count from any fixed moment.
 #[derive(Default)]
 pub(crate) struct Router {
     pub(crate) queues: Queues,
     pub(crate) links: BTreeMap<MailboxId, Link>,
+    lost: Lost,
 }
 
 impl Router {
@@ -25,18 +30,40 @@ impl Router {
     pub(crate) fn subscribe(
         &mut self,
         pattern: String,
-        from: Position,
+        kind: Kind,
         is_for_guest: bool,
+        now: Duration,
     ) -> (SubscriptionId, Vec<MailboxId>) {
         let id = self.queues.add(pattern);
-        self.queues.get(id).is_for_guest = is_for_guest;
+        let queue = self.queues.get(id);
+        queue.kind = kind;
+        queue.began = now;
+        queue.is_for_guest = is_for_guest;
         let mut awaited = Vec::new();
         for (publisher, link) in &mut self.links {
-            if link.add(id, from, &mut self.queues) {
+            if link.add(id, &mut self.queues) {
                 awaited.push(publisher.clone());
             }
         }
         (id, awaited)
+    }
+
+    /// Returns the publishers that have not fixed the start of a subscription.
+    pub(crate) fn awaited(&self, id: SubscriptionId) -> Vec<MailboxId> {
+        self.links.iter().filter(|(_, link)| link.is_awaited_by(id)).map(|(publisher, _)| publisher.clone()).collect()
+    }
+
+    /// Lets a subscription start without the unresponsive publishers. `found` has the new ones, in ascending order.
+    pub(crate) fn skip_unresponsive(&mut self, id: SubscriptionId, found: &[MailboxId]) {
+        // A map would be empty, and no values of other publishers wait.
+        if self.queues.get(id).kind == Kind::Map && !self.links.values().any(|link| link.has_started(id)) {
+            return;
+        }
+        for (publisher, link) in &mut self.links {
+            if link.is_unresponsive() || found.binary_search(publisher).is_ok() {
+                link.skip(id, &mut self.queues);
+            }
+        }
     }
 
     pub(crate) fn unsubscribe(&mut self, id: SubscriptionId) {
@@ -54,14 +81,18 @@ impl Router {
         }
     }
 
-    /// Adds a publisher, which the present subscriptions read from its start.
+    /// Adds a publisher, which the present subscriptions read from their own start.
     pub(crate) fn add_publisher(&mut self, publisher: MailboxId) {
-        self.links.insert(publisher.clone(), Link::new(publisher, &self.queues));
+        let received = self.lost.received(&publisher);
+        self.links.insert(publisher.clone(), Link::new(publisher, received, &self.queues));
     }
 
     /// `last` is the number of its last publication, if that is known.
     pub(crate) fn remove_publisher(&mut self, publisher: &MailboxId, last: Option<u64>) {
         if let Some(link) = self.links.remove(publisher) {
+            if last.is_none() && link.received > 0 {
+                self.lost.insert(publisher, link.received);
+            }
             link.end(last, &mut self.queues);
         }
     }

@@ -14,11 +14,12 @@ use distribute::{Mailbox, Node};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
 
+use self::call::Version;
 use crate::error::{FeedError, check_node};
 use crate::lock;
 use crate::log::Settings;
 use crate::pager::Untype;
-use crate::protocol::{FOLLOW, Open, PUBLISHERS_PREFIX, STATS, group};
+use crate::protocol::{FOLLOW, Follow, OLD_FOLLOW, Open, PUBLISHERS_PREFIX, STATS, group};
 use crate::source::Source;
 use crate::stats::PublisherStats;
 
@@ -58,19 +59,8 @@ pub(crate) fn start(
 
 impl Publishers {
     fn serve(self: &Arc<Self>, node: &Node) -> Result<(), RegistryError> {
-        let publishers = self.clone();
-        let max_message_size = node.config().max_message_size as u64;
-        let follow = node.handle_bidi_stream(FOLLOW, move |mut open: Open, requests, responses| {
-            let publishers = publishers.clone();
-            open.max_message_size = open.max_message_size.min(max_message_size);
-            async move {
-                let source = lock(&publishers.sources).get(&(open.feed.clone(), open.publisher)).cloned();
-                if let Some(source) = source {
-                    call::serve(&source, &publishers.patterns_size, open, requests, responses).await;
-                }
-            }
-        })?;
-        serve_until_drained(&follow);
+        self.serve_pages(node, FOLLOW, Version::Current)?;
+        self.serve_pages(node, OLD_FOLLOW, Version::Old)?;
         if node.config().inspection {
             let publishers = self.clone();
             let weak = node.downgrade();
@@ -78,6 +68,25 @@ impl Publishers {
                 weak.upgrade().map_or_else(Vec::new, |node| publishers.stats(&node, &feed))
             })?;
         }
+        Ok(())
+    }
+
+    fn serve_pages(self: &Arc<Self>, node: &Node, method: Follow, version: Version) -> Result<(), RegistryError> {
+        let publishers = self.clone();
+        let weak = node.downgrade();
+        let max_message_size = node.config().max_message_size as u64;
+        let follow = node.handle_bidi_stream(method, move |mut open: Open, requests, responses| {
+            let publishers = publishers.clone();
+            let node = weak.upgrade();
+            open.max_message_size = open.max_message_size.min(max_message_size);
+            async move {
+                let source = lock(&publishers.sources).get(&(open.feed.clone(), open.publisher)).cloned();
+                if let (Some(node), Some(source)) = (node, source) {
+                    call::serve(&node, &source, &publishers.patterns_size, version, open, requests, responses).await;
+                }
+            }
+        })?;
+        serve_until_drained(&follow);
         Ok(())
     }
 
@@ -90,12 +99,12 @@ impl Publishers {
         self.of_feed(feed).iter().map(|source| source.stats(node)).collect()
     }
 
-    /// Exports the metrics of a feed, unless an older publisher of it does that.
+    /// Exports the metrics of a feed, unless it has a publisher with a serial below `serial`, which does that.
     #[cfg(feature = "metrics")]
-    fn record(&self, node: &Node, by: &Source) {
-        let older = (by.feed.clone(), 0)..(by.feed.clone(), by.id.serial());
+    fn record(&self, node: &Node, feed: &str, serial: u64) {
+        let older = (feed.to_owned(), 0)..(feed.to_owned(), serial);
         if lock(&self.sources).range(older).next().is_none() {
-            crate::metrics::record_publishers(node, &by.feed, &self.stats(node, &by.feed));
+            crate::metrics::record_publishers(node, feed, &self.stats(node, feed));
         }
     }
 }
@@ -135,7 +144,7 @@ impl Running {
                 () = sleep(UPKEEP_INTERVAL) => {
                     self.source.forget_departed(&self.node);
                     #[cfg(feature = "metrics")]
-                    self.publishers.record(&self.node, &self.source);
+                    self.publishers.record(&self.node, &self.source.feed, self.source.id.serial());
                 }
             }
         }
@@ -148,6 +157,6 @@ impl Drop for Running {
         self.source.end();
         lock(&self.publishers.sources).remove(&(self.source.feed.clone(), self.source.id.serial()));
         #[cfg(feature = "metrics")]
-        self.publishers.record(&self.node, &self.source);
+        self.publishers.record(&self.node, &self.source.feed, u64::MAX);
     }
 }

@@ -9,12 +9,12 @@ use std::time::Duration;
 use distribute::__companion::is_guest;
 use distribute::{Group, MailboxId, Node, NodeId};
 use tokio::sync::{Notify, watch};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use crate::error::FeedError;
 use crate::lock;
-use crate::log::{Log, Settings};
-use crate::pager::{Access, Untype};
+use crate::log::{Access, Log, Settings};
+use crate::pager::Untype;
 use crate::protocol::{SUBSCRIBERS_PREFIX, group};
 use crate::stats::{PublisherStats, SubscriberStats};
 
@@ -23,6 +23,7 @@ pub(crate) struct Source {
     pub(crate) feed: String,
     pub(crate) settings: Settings,
     pub(crate) untype: Untype,
+    pub(crate) started: Instant,
     log: Mutex<Log>,
     /// Whether publications are refused. It changes under the lock of `log`.
     is_closed: AtomicBool,
@@ -74,6 +75,7 @@ impl Source {
             feed: feed.to_owned(),
             settings,
             untype,
+            started: Instant::now(),
             log: Mutex::new(Log::new(settings)),
             is_closed: AtomicBool::new(false),
             flush: AtomicU64::new(0),
@@ -90,6 +92,7 @@ impl Source {
         if self.is_closed.load(Ordering::Relaxed) {
             return Err(FeedError::Shutdown);
         }
+        log.set_age(self.started.elapsed());
         change(&mut log)?;
         drop(log);
         self.changed.notify_waiters();

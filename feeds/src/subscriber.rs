@@ -1,21 +1,25 @@
 //! The tasks of a node that subscribes to a feed: one finds the publishers, and one calls each of them.
 
 mod call;
+mod discovery;
+mod health;
+pub(crate) mod start;
 pub(crate) mod state;
 
+use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
-use std::collections::{BTreeMap, BTreeSet};
+use std::future::poll_fn;
 use std::sync::{Arc, Mutex, Weak};
+use std::task::Poll;
 
-use distribute::__companion::runtime;
-use distribute::{Mailbox, MailboxId, Node, NodeId};
-use tokio::sync::watch;
-use tokio::task::AbortHandle;
+use distribute::{Mailbox, Node};
 
+use self::discovery::Discovery;
 use self::state::State;
 use crate::error::FeedError;
 use crate::lock;
-use crate::protocol::{PUBLISHERS_PREFIX, SUBSCRIBERS_PREFIX, group};
+use crate::protocol::{SUBSCRIBERS_PREFIX, group};
+use crate::task::Task;
 
 /// The subscribers of a node, by feed and by whether they are untyped.
 #[derive(Default)]
@@ -26,32 +30,10 @@ pub(crate) struct Subscriber {
     pub(crate) state: Arc<State>,
     #[cfg(feature = "metrics")]
     pub(crate) gaps: crate::metrics::Gaps,
-    /// A call stays here after its end until its publisher leaves the group, so that it does not start again.
-    calls: Mutex<BTreeMap<MailboxId, Call>>,
-    _discovery: Task,
+    discovery: Arc<Mutex<Discovery>>,
+    _task: Task,
     /// Member of the group of subscribers. The mutex makes it `Sync`.
     _mailbox: Mutex<Mailbox<()>>,
-}
-
-struct Call {
-    /// Whether the group has the publisher.
-    is_listed: watch::Sender<bool>,
-    _task: Task,
-}
-
-/// A task that is aborted when this is dropped.
-pub(crate) struct Task(AbortHandle);
-
-impl Task {
-    pub(crate) fn spawn(node: &Node, future: impl Future<Output = ()> + Send + 'static) -> Self {
-        Self(runtime(node).spawn(future).abort_handle())
-    }
-}
-
-impl Drop for Task {
-    fn drop(&mut self) {
-        self.0.abort();
-    }
 }
 
 impl Subscriber {
@@ -68,64 +50,35 @@ impl Subscriber {
             node.groups().join(group(SUBSCRIBERS_PREFIX, feed), &mailbox).map_err(FeedError::of_registry)?;
         }
         let state = Arc::new(State::new(node, feed, is_untyped));
-        let subscriber = Arc::new_cyclic(|subscriber| Self {
-            _discovery: Task::spawn(node, discover(subscriber.clone(), state.clone())),
+        let discovery = Arc::new(Mutex::new(Discovery::new(state.clone())));
+        let subscriber = Arc::new(Self {
+            _task: Task::spawn(node, discover(Arc::downgrade(&discovery), state.clone())),
             state,
             #[cfg(feature = "metrics")]
             gaps: crate::metrics::Gaps::new(node, feed),
-            calls: Mutex::default(),
+            discovery,
             _mailbox: Mutex::new(mailbox),
         });
         subscribers.insert(key, Arc::downgrade(&subscriber));
         Ok(subscriber)
     }
 
-    /// Compares the calls with the group of publishers.
+    /// Calls the publishers that the node knows by now.
     pub(crate) fn update_publishers(&self) {
-        let state = &self.state;
-        let mut calls = lock(&self.calls);
-        let members = state.node.groups().entries(group(PUBLISHERS_PREFIX, &state.feed));
-        let listed: BTreeSet<_> = members.into_iter().map(|member| member.mailbox).collect();
-        calls.retain(|publisher, call| {
-            let is_listed = listed.contains(publisher);
-            if call.is_listed.send_if_modified(|old| std::mem::replace(old, is_listed) != is_listed) {
-                state.with_link(publisher, |link, _| link.is_listed = is_listed);
-                // An ended call starts again if its publisher returns after all.
-                return !call.is_listed.is_closed();
-            }
-            is_listed || !call.is_listed.is_closed()
-        });
-        for publisher in listed {
-            if !calls.contains_key(&publisher) {
-                self.end_predecessors(&mut calls, publisher.node());
-                state.with_router(|router| router.add_publisher(publisher.clone()));
-                let (is_listed, receiver) = watch::channel(true);
-                let _task = Task::spawn(&state.node, call::follow(state.clone(), publisher.clone(), receiver));
-                calls.insert(publisher, Call { is_listed, _task });
-            }
+        if lock(&self.discovery).poll().is_ready() {
+            self.state.stop();
         }
-    }
-
-    /// Ends the publishers that a node has had before its restart, so that their end precedes its new values.
-    fn end_predecessors(&self, calls: &mut BTreeMap<MailboxId, Call>, node: &NodeId) {
-        calls.retain(|publisher, call| {
-            let is_replaced =
-                publisher.node().name() == node.name() && publisher.node() != node && !*call.is_listed.borrow();
-            if is_replaced {
-                self.state.with_router(|router| router.remove_publisher(publisher, None));
-            }
-            !is_replaced
-        });
     }
 }
 
-async fn discover(subscriber: Weak<Subscriber>, state: Arc<State>) {
-    let mut changes = state.node.groups().subscribe(group(PUBLISHERS_PREFIX, &state.feed));
-    while changes.next().await.is_some() {
-        if let Some(subscriber) = subscriber.upgrade() {
-            subscriber.update_publishers();
-        }
-    }
+async fn discover(discovery: Weak<Mutex<Discovery>>, state: Arc<State>) {
+    let stopped = poll_fn(|context| {
+        let Some(discovery) = discovery.upgrade() else { return Poll::Ready(()) };
+        let mut discovery = lock(&discovery);
+        discovery.waker.clone_from(context.waker());
+        discovery.poll()
+    });
+    stopped.await;
     state.stop();
 }
 

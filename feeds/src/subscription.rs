@@ -19,16 +19,16 @@ use crate::event::{Change, FeedEvent, Gap};
 #[cfg(feature = "guests")]
 use crate::guests::subscriber::GateEvents;
 use crate::key::check_pattern;
-use crate::protocol::{Position, SubscriptionId};
-use crate::queue::{Content, Item};
-use crate::subscriber::Subscriber;
+use crate::protocol::SubscriptionId;
+use crate::queue::{Content, Item, Kind};
+use crate::subscriber::{Subscriber, start};
 use crate::{BoxFuture, TARGET};
 
 /// The start of a subscription, created by [`Feed::subscribe`](crate::Feed::subscribe). Await it.
 ///
-/// It waits until the node is [ready](Node::ready), and then until each known publisher has responded or is found unreachable.
-/// It has no timeout. The subscription gets the latest values, and each publication after that wait. It reads an
-/// unreachable or later publisher from its first publication.
+/// It waits until the node is [ready](Node::ready), without a timeout. It then waits for each known publisher, unless its node is
+/// unresponsive. The subscription gets the latest values, and each publication after that wait. A publisher that responds or
+/// appears later sends its publications since the start of the subscription.
 ///
 /// # Errors
 /// [`FeedError::InvalidPattern`], [`FeedError::HiddenNode`], [`FeedError::Registry`] or [`FeedError::Shutdown`]. On a guest also
@@ -47,7 +47,7 @@ pub(crate) struct Options {
     pub(crate) node: Node,
     pub(crate) feed: String,
     pub(crate) pattern: String,
-    pub(crate) from: Position,
+    pub(crate) kind: Kind,
     pub(crate) is_untyped: bool,
     pub(crate) is_for_guest: bool,
 }
@@ -65,7 +65,7 @@ impl<T> Subscribe<T> {
             node,
             feed: feed.to_owned(),
             pattern: pattern.to_owned(),
-            from: Position::Latest,
+            kind: Kind::Live,
             is_untyped: false,
             is_for_guest: false,
         };
@@ -74,7 +74,12 @@ impl<T> Subscribe<T> {
 
     /// Also delivers the earlier publications that the [history](crate::Feed::history_size) of each publisher still has.
     pub fn replay(mut self) -> Self {
-        self.options.from = Position::History;
+        self.options.kind = Kind::Replay;
+        self
+    }
+
+    pub(crate) fn for_map(mut self) -> Self {
+        self.options.kind = Kind::Map;
         self
     }
 
@@ -103,6 +108,8 @@ impl<T> fmt::Debug for Subscribe<T> {
 pub(crate) struct RawSubscription {
     subscriber: Arc<Subscriber>,
     id: SubscriptionId,
+    /// Whether it counts as a map in the health of the node. A guest must not change that.
+    is_own_map: bool,
     batch: VecDeque<Arc<Item>>,
     /// The last header, and a copy of it that takes one body after the other.
     envelope: Option<(Arc<Envelope>, Envelope)>,
@@ -114,17 +121,23 @@ pub(crate) struct RawSubscription {
 
 impl RawSubscription {
     pub(crate) async fn start(options: Options) -> Result<(Self, Vec<MailboxId>), FeedError> {
-        let Options { node, feed, pattern, from, is_untyped, is_for_guest } = options;
+        let Options { node, feed, pattern, kind, is_untyped, is_for_guest } = options;
         check_pattern(&pattern)?;
         check_node(&node)?;
         node.ready().await.map_err(FeedError::of_registry)?;
         let subscriber = Subscriber::find_or_start(&node, &feed, is_untyped)?;
         subscriber.update_publishers();
+        let now = subscriber.state.now();
         let (id, publishers) =
-            subscriber.state.with_router(|router| router.subscribe(pattern.clone(), from, is_for_guest));
+            subscriber.state.with_router(|router| router.subscribe(pattern.clone(), kind, is_for_guest, now));
+        let is_own_map = kind == Kind::Map && !is_for_guest;
+        if is_own_map {
+            subscriber.state.change_health(|health| health.maps += 1);
+        }
         let subscription = Self {
             subscriber,
             id,
+            is_own_map,
             batch: VecDeque::new(),
             envelope: None,
             has_logged_undecodable: false,
@@ -134,24 +147,12 @@ impl RawSubscription {
         #[cfg(feature = "guests")]
         if distribute::__companion::is_guest(&node) {
             let mut subscription = subscription;
-            let (events, publishers) = GateEvents::start(node, feed, pattern, from == Position::History).await?;
+            let (events, publishers) = GateEvents::start(node, feed, pattern, kind).await?;
             subscription.from_gate = Some(events);
             return Ok((subscription, publishers));
         }
-        poll_fn(|context| subscription.poll_started(context)).await?;
+        start::wait(&subscription.subscriber.state, id).await?;
         Ok((subscription, publishers))
-    }
-
-    fn poll_started(&self, context: &Context<'_>) -> Poll<Result<(), FeedError>> {
-        let state = &self.subscriber.state;
-        state.with_router(|router| match router.queues.get(self.id) {
-            _ if state.has_stopped() => Poll::Ready(Err(FeedError::Shutdown)),
-            queue if queue.unstarted == 0 => Poll::Ready(Ok(())),
-            queue => {
-                queue.waker = Some(context.waker().clone());
-                Poll::Pending
-            }
-        })
     }
 
     pub(crate) fn poll_item(&mut self, context: &mut Context<'_>) -> Poll<Option<Item>> {
@@ -203,6 +204,9 @@ impl RawSubscription {
 impl Drop for RawSubscription {
     fn drop(&mut self) {
         self.subscriber.state.with_router(|router| router.unsubscribe(self.id));
+        if self.is_own_map {
+            self.subscriber.state.change_health(|health| health.maps -= 1);
+        }
     }
 }
 
@@ -211,7 +215,7 @@ impl Drop for RawSubscription {
 /// It receives the matching publications of each publisher once and in order, or a [`Change::Gap`] before the next one. Only
 /// [`Change::Cleared`] starts that order again. Publishers have no common order.
 ///
-/// It buffers 4 MiB, plus at most one page for each publisher. A slower reader continues from the histories of the
+/// It buffers 4 MiB, plus at most two pages for each publisher. A slower reader continues from the histories of the
 /// publishers, and delays neither them nor other subscriptions. While the buffer is full, one [`Gap::PublisherLost`] stands for
 /// all publishers that start and end. Like a [`Node`], a subscription keeps its node running.
 #[must_use = "dropping a subscription ends it"]

@@ -35,8 +35,8 @@ async fn one_unread_subscription_of_ten_thousand_takes_bounded_memory_and_causes
         }
         heaps.push(HEAP.allocated());
     }
-    // The first rounds fill the history, the unread buffer and the pool of large buffers.
-    assert!(heaps[7] < heaps[4] + 100_000, "{heaps:?}");
+    // The first rounds fill the history, the unread buffer and the pool of large buffers. A single round can end below the level.
+    assert!(heaps[7] < heaps[3].max(heaps[4]) + 100_000, "{heaps:?}");
     while unread.next().await.unwrap().change != Change::Gap(Gap::Overrun) {}
     for expected in [Change::Cleared, Change::Current] {
         assert_eq!(unread.next().await.unwrap().change, expected);

@@ -11,8 +11,7 @@ use super::protocol::{self, BATCH_LEN, BATCH_SIZE, Batch, Publication};
 use super::retry::{Failure, Retry, START_TIMEOUT};
 use crate::TARGET;
 use crate::error::FeedError;
-use crate::log::Log;
-use crate::pager::Access;
+use crate::log::{Access, Found, Log};
 use crate::protocol::{Cursor, Record};
 use crate::source::Source;
 
@@ -103,7 +102,7 @@ impl Reader {
         let log = source.get();
         let has_gap = confirmed < log.before_history();
         let cursor = match keeps_latest {
-            true => Cursor { after: 0, snapshot: if has_gap { log.newest() } else { confirmed } },
+            true => Cursor::with_snapshot(if has_gap { log.newest() } else { confirmed }),
             false => Cursor::after(confirmed),
         };
         Self { cursor, header: None, max_size, keeps_latest, skipped_until: 0, has_gap }
@@ -117,10 +116,10 @@ impl Reader {
         }
         let mut batch = Batch::default();
         let mut size = 0;
-        for (number, record) in &read.records {
+        for Found { number, record, is_replaced } in &read.records {
             self.has_gap |= *number > self.cursor.complete_after() + 1;
             let (header, body) = match record.record() {
-                Record::Value { .. } if *number <= self.skipped_until && log.is_replaced(*number) => {
+                Record::Value { .. } if *number <= self.skipped_until && *is_replaced => {
                     self.has_gap = true;
                     continue;
                 }

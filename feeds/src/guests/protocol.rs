@@ -57,6 +57,8 @@ pub(super) struct Receipt {
 pub(super) struct Interest {
     pub(super) pattern: String,
     pub(super) replays: bool,
+    #[serde(default)]
+    pub(super) is_map: bool,
 }
 
 #[derive(Debug, Serialize, Deserialize, Message)]

@@ -14,8 +14,8 @@ use tokio::sync::mpsc;
 use super::protocol::{self, Event, Interest, Publication, Update};
 use super::retry::{Failure, Retry, START_TIMEOUT};
 use crate::error::FeedError;
-use crate::queue::{Content, Item};
-use crate::subscriber::Task;
+use crate::queue::{Content, Item, Kind};
+use crate::task::Task;
 
 /// The items of a subscription of a guest.
 pub(crate) struct GateEvents {
@@ -29,10 +29,10 @@ impl GateEvents {
         node: Node,
         feed: String,
         pattern: String,
-        replays: bool,
+        kind: Kind,
     ) -> Result<(Self, Vec<MailboxId>), FeedError> {
-        let mut caller =
-            Caller { node: node.clone(), feed, interest: Interest { pattern, replays }, retry: Retry::new(&node) };
+        let interest = Interest { pattern, replays: kind == Kind::Replay, is_map: kind == Kind::Map };
+        let mut caller = Caller { node: node.clone(), feed, interest, retry: Retry::new(&node) };
         let (updates, publishers) = caller.open().await?;
         caller.interest.replays = false;
         let (sender, batches) = mpsc::channel(1);

@@ -17,8 +17,7 @@ use super::{Drain, pace};
 use crate::error::{FeedError, check_node};
 use crate::feed::Feed;
 use crate::key::check_pattern;
-use crate::protocol::Position;
-use crate::queue::{Content, Item};
+use crate::queue::{Content, Item, Kind};
 use crate::subscription::{Options, RawSubscription};
 
 /// Number of messages as which the start of a subscription counts, because it causes work on each publisher.
@@ -67,7 +66,7 @@ fn serve(gate: &Gate, feed: &str, rule: GuestRule) -> Result<(), FeedError> {
 async fn handle(
     shared: Arc<Shared>,
     mut drain: Drain,
-    Interest { pattern, replays }: Interest,
+    Interest { pattern, replays, is_map }: Interest,
     mut updates: StreamSender<Update>,
 ) -> Option<()> {
     let guest = shared.rule.caller();
@@ -80,7 +79,11 @@ async fn handle(
         node: shared.member.clone(),
         feed: shared.feed.clone(),
         pattern,
-        from: if replays { Position::History } else { Position::Latest },
+        kind: match (is_map, replays) {
+            (true, _) => Kind::Map,
+            (false, true) => Kind::Replay,
+            (false, false) => Kind::Live,
+        },
         is_untyped: false,
         is_for_guest: true,
     };

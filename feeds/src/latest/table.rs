@@ -1,4 +1,7 @@
 //! The values of all publishers by key, and the keys that have changed.
+//!
+//! A removal can uncover an older value, whose publisher may have crashed unnoticed. That value is *unconfirmed*, and stays hidden
+//! until its node responds. The removed value stays for a short time, so that the key of a live publisher does not disappear.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -18,6 +21,17 @@ pub(super) struct Table<T> {
     changes: BTreeMap<u64, Arc<str>>,
     /// Increases with each use.
     time: u64,
+    /// Whether the node can reach the nodes of publishers. A guest cannot.
+    can_confirm: bool,
+    unconfirmed: BTreeMap<MailboxId, Unconfirmed>,
+    /// The publishers that were added to `unconfirmed`, and need a ping.
+    to_confirm: Vec<MailboxId>,
+}
+
+#[derive(Default)]
+struct Unconfirmed {
+    keys: BTreeSet<Arc<str>>,
+    is_overdue: bool,
 }
 
 #[derive(Default)]
@@ -31,8 +45,6 @@ struct Publisher {
 /// The best one is last.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 enum Standing {
-    /// Interrupted, and another publisher has removed a newer value. The value stays hidden until its publisher returns.
-    Superseded,
     Interrupted,
     #[default]
     Starting,
@@ -42,6 +54,8 @@ enum Standing {
 struct Row<T> {
     /// Empty if the key is removed, and the reader has not learned that yet.
     candidates: Vec<Candidate<T>>,
+    /// The removed value, while it stands in for an unconfirmed one.
+    stand_in: Option<Box<Candidate<T>>>,
     /// Its key in [`Table::changes`].
     changed_at: Option<u64>,
     is_known_to_reader: bool,
@@ -51,12 +65,25 @@ struct Candidate<T> {
     publisher: MailboxId,
     standing: Standing,
     received_at: u64,
+    /// Whether a newer value of another publisher has come and gone. This one is then hidden while it is outdated.
+    is_replaced: bool,
+    is_unconfirmed: bool,
     value: T,
 }
 
+impl<T> Candidate<T> {
+    fn is_hidden(&self) -> bool {
+        self.is_unconfirmed || self.is_replaced && self.standing == Standing::Interrupted
+    }
+}
+
 impl<T> Row<T> {
+    fn candidate_of(&mut self, publisher: &MailboxId) -> Option<&mut Candidate<T>> {
+        self.candidates.iter_mut().find(|it| it.publisher == *publisher)
+    }
+
     fn best(&self) -> Option<&Candidate<T>> {
-        let visible = self.candidates.iter().filter(|candidate| candidate.standing != Standing::Superseded);
+        let visible = self.candidates.iter().filter(|it| !it.is_hidden()).chain(self.stand_in.as_deref());
         visible.max_by_key(|candidate| (candidate.standing, candidate.received_at))
     }
 
@@ -66,13 +93,19 @@ impl<T> Row<T> {
     }
 }
 
-impl<T> Default for Table<T> {
-    fn default() -> Self {
-        Self { rows: BTreeMap::new(), publishers: BTreeMap::new(), changes: BTreeMap::new(), time: 0 }
-    }
-}
-
 impl<T> Table<T> {
+    pub(super) fn new(can_confirm: bool) -> Self {
+        Self {
+            rows: BTreeMap::new(),
+            publishers: BTreeMap::new(),
+            changes: BTreeMap::new(),
+            time: 0,
+            can_confirm,
+            unconfirmed: BTreeMap::new(),
+            to_confirm: Vec::new(),
+        }
+    }
+
     pub(super) fn get(&self, key: &str) -> Option<&T> {
         Some(&self.rows.get(key)?.best()?.value)
     }
@@ -104,21 +137,29 @@ impl<T> Table<T> {
                 // This value is not outdated, although the others are until the publisher is current.
                 publisher.standing = publisher.standing.max(Standing::Starting);
                 self.time += 1;
-                let new =
-                    Candidate { publisher: id.clone(), standing: publisher.standing, received_at: self.time, value };
-                self.replace(&key, &id, Some(new));
+                let new = Candidate {
+                    publisher: id.clone(),
+                    standing: publisher.standing,
+                    received_at: self.time,
+                    is_replaced: false,
+                    is_unconfirmed: false,
+                    value,
+                };
+                self.insert(&key, new);
                 publisher.doubtful.remove(&key);
                 publisher.keys.insert(key);
             }
             Change::Removed { key } | Change::Gap(Gap::Undecodable { key, .. }) => {
                 let key = Arc::from(key);
-                self.hide_older(&key, &id);
-                self.replace(&key, &id, None);
+                self.remove(&key, &id);
                 publisher.doubtful.remove(&key);
                 publisher.keys.remove(&key);
             }
             Change::Gap(_) => {}
-            Change::Interrupted => self.set_standing(&id, &mut publisher, Standing::Interrupted),
+            Change::Interrupted => {
+                self.set_standing(&id, &mut publisher, Standing::Interrupted);
+                self.end_confirmation(&id);
+            }
             Change::Current => {
                 self.remove_doubtful(&id, &mut publisher);
                 self.set_standing(&id, &mut publisher, Standing::Current);
@@ -132,25 +173,74 @@ impl<T> Table<T> {
             }
         }
         match has_ended {
-            true => self.remove_doubtful(&id, &mut publisher),
+            true => {
+                self.remove_doubtful(&id, &mut publisher);
+                self.end_confirmation(&id);
+            }
             false => _ = self.publishers.insert(id, publisher),
         }
     }
 
-    /// Keeps an old value from returning after its key has moved to another publisher, as the keys of a guest do.
-    fn hide_older(&mut self, key: &Arc<str>, remover: &MailboxId) {
-        self.change(key, |candidates| {
-            let removed_at = candidates.iter().find(|it| it.publisher == *remover).map_or(0, |it| it.received_at);
-            let older = candidates.iter_mut().filter(|it| it.received_at < removed_at);
-            for candidate in older.filter(|it| it.standing == Standing::Interrupted) {
-                candidate.standing = Standing::Superseded;
+    /// Removes the value of a publisher, and keeps the older values of dead publishers from returning.
+    fn remove(&mut self, key: &Arc<str>, remover: &MailboxId) {
+        let mut unconfirmed = std::mem::take(&mut self.unconfirmed);
+        let mut to_confirm = Vec::new();
+        let can_confirm = self.can_confirm;
+        self.change(key, |row| {
+            let uncovers = can_confirm && row.best().is_some_and(|best| best.publisher == *remover);
+            let at = row.candidates.iter().position(|it| it.publisher == *remover);
+            let mut removed = at.map(|at| row.candidates.swap_remove(at));
+            // Without a value, the map has skipped it.
+            let removed_at = removed.as_ref().map_or(u64::MAX, |it| it.received_at);
+            for older in row.candidates.iter_mut().filter(|it| it.received_at < removed_at) {
+                older.is_replaced = true;
+                if !uncovers || older.standing == Standing::Interrupted {
+                    continue;
+                }
+                older.is_unconfirmed = true;
+                let of_publisher = unconfirmed.entry(older.publisher.clone()).or_default();
+                if of_publisher.keys.is_empty() {
+                    to_confirm.push(older.publisher.clone());
+                }
+                of_publisher.keys.insert(key.clone());
+                if let Some(removed) = removed.take_if(|_| !of_publisher.is_overdue) {
+                    row.stand_in = Some(Box::new(removed));
+                }
             }
         });
+        self.unconfirmed = unconfirmed;
+        self.to_confirm.append(&mut to_confirm);
+    }
+
+    pub(super) fn take_to_confirm(&mut self) -> Vec<MailboxId> {
+        std::mem::take(&mut self.to_confirm)
+    }
+
+    /// Ends the stand-ins for a publisher whose node has not responded. Returns whether it still has unconfirmed values.
+    pub(super) fn on_confirmation_overdue(&mut self, id: &MailboxId) -> bool {
+        let Some(unconfirmed) = self.unconfirmed.get_mut(id) else { return false };
+        if !std::mem::replace(&mut unconfirmed.is_overdue, true) {
+            for key in unconfirmed.keys.clone() {
+                self.change(&key, |row| row.stand_in = None);
+            }
+        }
+        true
+    }
+
+    /// The state of a publisher is known again: its node has responded, or it is interrupted or has ended.
+    pub(super) fn end_confirmation(&mut self, id: &MailboxId) {
+        for key in self.unconfirmed.remove(id).unwrap_or_default().keys {
+            self.change(&key, |row| {
+                if let Some(candidate) = row.candidate_of(id) {
+                    candidate.is_unconfirmed = false;
+                }
+            });
+        }
     }
 
     fn remove_doubtful(&mut self, id: &MailboxId, publisher: &mut Publisher) {
         for key in std::mem::take(&mut publisher.doubtful) {
-            self.replace(&key, id, None);
+            self.remove(&key, id);
         }
     }
 
@@ -159,24 +249,31 @@ impl<T> Table<T> {
             return;
         }
         for key in publisher.keys.union(&publisher.doubtful) {
-            self.change(key, |candidates| {
-                candidates.iter_mut().filter(|it| it.publisher == *id).for_each(|it| it.standing = standing);
+            self.change(key, |row| {
+                if let Some(candidate) = row.candidate_of(id) {
+                    // A publisher that returns confirms its values.
+                    candidate.is_replaced &= standing != Standing::Current;
+                    candidate.standing = standing;
+                }
             });
         }
     }
 
-    fn replace(&mut self, key: &Arc<str>, id: &MailboxId, new: Option<Candidate<T>>) {
-        self.change(key, |candidates| {
-            candidates.retain(|candidate| candidate.publisher != *id);
-            candidates.extend(new);
+    fn insert(&mut self, key: &Arc<str>, new: Candidate<T>) {
+        self.change(key, |row| {
+            row.candidates.retain(|candidate| candidate.publisher != new.publisher);
+            row.candidates.push(new);
+            row.stand_in = None;
         });
     }
 
-    fn change(&mut self, key: &Arc<str>, change: impl FnOnce(&mut Vec<Candidate<T>>)) {
-        let empty = || Row { candidates: Vec::with_capacity(1), changed_at: None, is_known_to_reader: false };
+    fn change(&mut self, key: &Arc<str>, change: impl FnOnce(&mut Row<T>)) {
+        let empty =
+            || Row { candidates: Vec::with_capacity(1), stand_in: None, changed_at: None, is_known_to_reader: false };
         let row = self.rows.entry(key.clone()).or_insert_with(empty);
         let before = row.view();
-        change(&mut row.candidates);
+        change(row);
+        row.stand_in.take_if(|_| !row.candidates.iter().any(|it| it.is_unconfirmed));
         if row.candidates.is_empty() && !row.is_known_to_reader {
             // A map that is never polled must not collect the keys that come and go.
             if let Some(time) = row.changed_at {

@@ -6,20 +6,23 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::task::Waker;
+use std::time::Duration;
 
 use distribute::MailboxId;
 
-use super::page::CheckedPage;
+use super::page::{CheckedPage, Numbered};
 use crate::key::matches;
-use crate::protocol::{Cursor, OwnPage, Position, Progress, Request, SubscriptionId, Then, Violation};
-use crate::queue::{Content, Item, Queues};
+use crate::protocol::{
+    Cursor, EarlyPage, Hello, OwnPage, PAGE_SIZE, Page, Position, Progress, Request, SubscriptionId, Then, Violation,
+};
+use crate::queue::{Content, Item, Kind, Queue, Queues};
 
-const FROM_START: Position = Position::At(Cursor { after: 0, snapshot: 0 });
+const FROM_START: Position = Position::At(Cursor { after: 0, snapshot: 0, sweep: None });
 
 pub(crate) struct Link {
     publisher: MailboxId,
     places: BTreeMap<SubscriptionId, Place>,
-    /// The detached subscriptions that have a cursor, by its number.
+    /// The detached subscriptions that have started, by the number that they have passed.
     detached: BTreeSet<(u64, SubscriptionId)>,
     /// Number up to which the shared pages have arrived.
     shared: u64,
@@ -29,12 +32,21 @@ pub(crate) struct Link {
     is_interrupted: bool,
     /// Whether the group has the publisher. New subscriptions learn nothing about a dead one, unless it returns.
     pub(crate) is_listed: bool,
+    /// Highest number that any page has passed, and the same when the publisher was last lost.
+    pub(super) received: u64,
+    received_before: u64,
+    /// The last hello, with the time of its arrival. A publisher of 0.1.3 sends none.
+    hello: Option<(Hello, Duration)>,
+    /// Whether a subscription has stopped waiting since the last hello. It needs a new one to find its start.
+    is_unresponsive: bool,
     call: Option<Call>,
 }
 
 #[derive(Default)]
 struct Call {
     requests: VecDeque<Request>,
+    /// Number of the unanswered pings.
+    pings: u64,
     /// The progress that the publisher knows.
     reported: Progress,
     /// Whether the writer has a timer for the next report.
@@ -50,10 +62,14 @@ struct Place {
     mode: Mode,
     /// The last event of the publisher that the subscription has got.
     told: Told,
+    /// Whether it is a map, and the publisher can serve one.
+    is_map: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Mode {
+    /// It has started without the publisher. The next call fixes its position.
+    Late,
     /// It has passed this number, and also [`Link::shared`].
     Attached { after: u64 },
     Detached {
@@ -66,6 +82,15 @@ enum Mode {
 impl Mode {
     fn promised(self) -> usize {
         if let Self::Detached { read: Some(room), .. } = self { room } else { 0 }
+    }
+}
+
+/// Returns the number that a reader has passed, or `None` if the start of its subscription waits for the publisher.
+fn passed_at(position: Position) -> Option<u64> {
+    match position {
+        Position::Latest | Position::History => None,
+        Position::Since { .. } => Some(0),
+        Position::At(cursor) => Some(cursor.after),
     }
 }
 
@@ -92,8 +117,8 @@ pub(crate) enum Next {
 }
 
 impl Link {
-    pub(super) fn new(publisher: MailboxId, queues: &Queues) -> Self {
-        let place = Place { mode: Mode::Attached { after: 0 }, told: Told::Nothing };
+    pub(super) fn new(publisher: MailboxId, received: u64, queues: &Queues) -> Self {
+        let place = Place { mode: Mode::Late, told: Told::Nothing, is_map: false };
         Self {
             publisher,
             places: queues.by_id.keys().map(|id| (*id, place)).collect(),
@@ -102,6 +127,10 @@ impl Link {
             has_stragglers: true,
             is_interrupted: false,
             is_listed: true,
+            received,
+            received_before: received,
+            hello: None,
+            is_unresponsive: false,
             call: None,
         }
     }
@@ -115,19 +144,64 @@ impl Link {
     }
 
     /// Adds a subscription. Returns whether it waits for its first page.
-    pub(super) fn add(&mut self, id: SubscriptionId, from: Position, queues: &mut Queues) -> bool {
+    pub(super) fn add(&mut self, id: SubscriptionId, queues: &mut Queues) -> bool {
         let is_dead = self.is_interrupted && !self.is_listed;
         let told = if is_dead { Told::NothingOfDead } else { Told::Behind };
-        self.places.insert(id, Place { mode: Mode::Attached { after: 0 }, told });
-        self.detach(id, if self.is_interrupted { FROM_START } else { from }, queues);
-        if self.is_interrupted {
+        let kind = queues.get(id).kind;
+        self.places.insert(id, Place { mode: Mode::Late, told, is_map: self.serves_as_map(kind) });
+        if !self.is_interrupted {
+            self.detach(id, if kind == Kind::Replay { Position::History } else { Position::Latest }, queues);
+            return true;
+        }
+        if self.call.is_some() {
+            self.detach(id, self.late_position(queues.get(id)), queues);
+        }
+        self.tell_interrupted(id, queues);
+        false
+    }
+
+    fn serves_as_map(&self, kind: Kind) -> bool {
+        kind == Kind::Map && self.hello.is_some_and(|(hello, _)| hello.keeps_latest)
+    }
+
+    /// Returns the position of a subscription that has started without the publisher.
+    fn late_position(&self, queue: &Queue) -> Position {
+        let after = self.received_before;
+        // The hello was on its way for a while, so this age is never too high.
+        let age = self.hello.and_then(|(hello, arrival)| hello.age.saturating_add(queue.began).checked_sub(arrival));
+        match (queue.kind, age) {
+            (Kind::Replay, _) => FROM_START,
+            (Kind::Map, _) if self.hello.is_none() => Position::Latest,
+            (_, Some(age)) if !age.is_zero() => Position::Since { age, after },
+            _ => Position::At(Cursor::with_snapshot(after)),
+        }
+    }
+
+    pub(super) fn is_awaited_by(&self, id: SubscriptionId) -> bool {
+        matches!(self.places[&id].mode, Mode::Detached { from, .. } if passed_at(from).is_none())
+    }
+
+    pub(super) fn has_started(&self, id: SubscriptionId) -> bool {
+        self.places[&id].mode != Mode::Late && !self.is_awaited_by(id)
+    }
+
+    /// If so, the call must start again after its next page.
+    pub(crate) fn is_unresponsive(&self) -> bool {
+        self.is_unresponsive
+    }
+
+    /// Lets a subscription start without the publisher, unless that has version 0.1.3 and would then send its whole history.
+    pub(super) fn skip(&mut self, id: SubscriptionId, queues: &mut Queues) {
+        let is_old = self.call.is_some() && self.hello.is_none();
+        if self.is_awaited_by(id) && !is_old {
+            self.is_unresponsive = true;
+            self.set_mode(id, Mode::Late, queues);
             self.tell_interrupted(id, queues);
         }
-        !self.is_interrupted
     }
 
     pub(super) fn remove(&mut self, id: SubscriptionId, queues: &mut Queues) {
-        self.set_mode(id, Mode::Attached { after: 0 }, queues);
+        self.set_mode(id, Mode::Late, queues);
         self.places.remove(&id);
         self.request(Request::Detach { id }, queues);
     }
@@ -137,19 +211,20 @@ impl Link {
         let old = std::mem::replace(&mut self.place(id).mode, mode);
         queues.get(id).promised += mode.promised();
         queues.get(id).promised -= old.promised();
-        match old {
-            Mode::Attached { .. } => {}
-            Mode::Detached { from: Position::At(cursor), .. } => _ = self.detached.remove(&(cursor.after, id)),
-            Mode::Detached { .. } => {
+        if let Mode::Detached { from, .. } = old {
+            if let Some(after) = passed_at(from) {
+                self.detached.remove(&(after, id));
+            } else {
                 queues.get(id).unstarted -= 1;
                 queues.wake(id);
             }
         }
-        match mode {
-            Mode::Attached { .. } => {}
-            Mode::Detached { from: Position::At(_), .. } if queues.get(id).is_for_guest => {}
-            Mode::Detached { from: Position::At(cursor), .. } => _ = self.detached.insert((cursor.after, id)),
-            Mode::Detached { .. } => queues.get(id).unstarted += 1,
+        if let Mode::Detached { from, .. } = mode {
+            match passed_at(from) {
+                Some(_) if queues.get(id).is_for_guest => {}
+                Some(after) => _ = self.detached.insert((after, id)),
+                None => queues.get(id).unstarted += 1,
+            }
         }
     }
 
@@ -161,12 +236,15 @@ impl Link {
     pub(super) fn read_if_detached(&mut self, id: SubscriptionId, queues: &mut Queues) {
         let Mode::Detached { from, read: None } = self.place(id).mode else { return };
         // Nothing reads the buffer before each publisher has sent its first page.
-        let is_first = !matches!(from, Position::At(_));
+        let is_first = passed_at(from).is_none();
         if self.call.is_some() && (is_first || queues.get(id).has_room_for_page()) {
-            let room = queues.get(id).room();
+            // Other reads may hold all the room. One small page for each round trip would keep the window small.
+            let least = if self.hello.is_some() { PAGE_SIZE } else { 0 };
+            let room = queues.get(id).room().max(least);
+            let is_map = self.place(id).is_map;
             let pattern = queues.get(id).pattern.clone();
             self.set_mode(id, Mode::Detached { from, read: Some(room) }, queues);
-            self.request(Request::Read { id, pattern, from, room: room as u64 }, queues);
+            self.request(Request::Read { id, pattern, from, room: room as u64, is_map }, queues);
         }
     }
 
@@ -186,6 +264,10 @@ impl Link {
     pub(crate) fn next_request(&mut self, is_report_due: bool, waker: &Waker) -> Next {
         let progress = self.progress();
         let Some(call) = &mut self.call else { return Next::Wait };
+        if call.pings > 0 {
+            call.pings -= 1;
+            return Next::Send(Request::Pong);
+        }
         if let Some(request) = call.requests.pop_front() {
             return Next::Send(request);
         }
@@ -202,11 +284,25 @@ impl Link {
         Next::Send(Request::Progress(progress))
     }
 
-    pub(crate) fn on_call_started(&mut self, queues: &mut Queues) {
+    pub(crate) fn on_call_started(&mut self, hello: Option<Hello>, now: Duration, queues: &mut Queues) {
         self.call = Some(Call::default());
+        self.hello = hello.map(|hello| (hello, now));
+        self.is_unresponsive = false;
+        self.has_stragglers = true;
         for id in self.ids() {
-            if let Mode::Attached { .. } = self.place(id).mode {
-                self.request(Request::Attach { id, pattern: queues.get(id).pattern.clone() }, queues);
+            let is_map = self.serves_as_map(queues.get(id).kind);
+            self.place(id).is_map = is_map;
+            let mode = match self.place(id).mode {
+                Mode::Late => match self.late_position(queues.get(id)) {
+                    FROM_START if self.shared == 0 => Mode::Attached { after: 0 },
+                    from => Mode::Detached { from, read: None },
+                },
+                Mode::Detached { from, .. } => Mode::Detached { from, read: None },
+                attached @ Mode::Attached { .. } => attached,
+            };
+            self.set_mode(id, mode, queues);
+            if let Mode::Attached { .. } = mode {
+                self.request(Request::Attach { id, pattern: queues.get(id).pattern.clone(), is_map }, queues);
             }
         }
         self.request(Request::Start { after: self.shared }, queues);
@@ -216,16 +312,21 @@ impl Link {
     /// Returns whether this starts an interruption.
     pub(crate) fn on_call_failed(&mut self, queues: &mut Queues) -> bool {
         self.call = None;
-        self.has_stragglers = true;
         for id in self.ids() {
             match self.place(id).mode {
-                Mode::Attached { .. } => {}
+                Mode::Late | Mode::Attached { .. } => {}
                 Mode::Detached { from: from @ Position::At(_), .. } => self.detach(id, from, queues),
-                Mode::Detached { .. } => self.detach(id, FROM_START, queues),
+                Mode::Detached { .. } => self.set_mode(id, Mode::Late, queues),
             }
             self.tell_interrupted(id, queues);
         }
         !std::mem::replace(&mut self.is_interrupted, true)
+    }
+
+    pub(crate) fn on_ping(&mut self, queues: &mut Queues) {
+        let Some(call) = &mut self.call else { return };
+        call.pings += 1;
+        queues.woken.extend(call.writer.take());
     }
 
     pub(crate) fn on_page(
@@ -234,10 +335,12 @@ impl Link {
         queues: &mut Queues,
     ) -> Result<(), Violation> {
         self.is_interrupted = false;
-        match page.own {
-            Some(own) => self.on_own_page(own, page.is_reset, page.newest, items, queues)?,
-            None if page.is_reset => self.detach_all(queues),
-            None => self.on_shared_items(items, queues),
+        self.received = self.received.max(page.shared).max(items.last().map_or(0, |last| last.number));
+        match (page.own, &page.early) {
+            (Some(own), _) => self.on_own_page(own, &page, items, queues)?,
+            (None, Some(early)) => self.on_early_page(early, &page, &items, queues),
+            (None, None) if page.is_reset => self.detach_all(queues),
+            (None, None) => self.on_shared_items(items, queues),
         }
         self.shared = self.shared.max(page.shared);
         if page.own.is_none() && page.shared == page.newest && std::mem::take(&mut self.has_stragglers) {
@@ -259,9 +362,8 @@ impl Link {
     fn on_own_page(
         &mut self,
         own: OwnPage,
-        is_reset: bool,
-        newest: u64,
-        items: Vec<(u64, Arc<Item>)>,
+        page: &Page,
+        items: Vec<Numbered>,
         queues: &mut Queues,
     ) -> Result<(), Violation> {
         let OwnPage { id, next, then } = own;
@@ -269,21 +371,20 @@ impl Link {
             return Ok(());
         };
         // The publisher counts at least this size.
-        let read =
-            room.checked_sub(items.iter().filter(|(_, item)| item.key().is_some()).map(|(_, item)| item.size()).sum());
-        if then == Then::NextPage && (read.is_none() || is_reset) {
+        let read = room.checked_sub(items.iter().filter(|it| it.item.key().is_some()).map(|it| it.item.size()).sum());
+        if then == Then::NextPage && (read.is_none() || page.is_reset) {
             return Err(Violation);
         }
-        if is_reset {
+        if page.is_reset {
             self.tell(id, Content::Overrun, queues);
             self.tell(id, Content::Reset, queues);
         }
-        for (_, item) in items {
-            if item.key().is_none_or(|key| matches(queues.get(id).pattern.as_bytes(), key.as_bytes())) {
+        for Numbered { item, .. } in items {
+            if concerns(&item, &queues.get(id).pattern) {
                 self.push(id, item, queues);
             }
         }
-        if next.after == newest {
+        if self.is_current_at(next, page) {
             self.tell(id, Content::Current, queues);
         }
         match then {
@@ -295,6 +396,29 @@ impl Link {
             }
         }
         Ok(())
+    }
+
+    fn on_early_page(&mut self, early: &EarlyPage, page: &Page, items: &[Numbered], queues: &mut Queues) {
+        self.has_stragglers = true;
+        for id in queues.with_pattern(&early.pattern) {
+            let Some(passed) = self.passed(id) else { continue };
+            if self.place(id).is_map != page.is_sweep || !self.stays_attached(id, passed, queues) {
+                continue;
+            }
+            for new in items.iter().filter(|it| it.number > passed && concerns(&it.item, &early.pattern)) {
+                self.push(id, new.item.clone(), queues);
+            }
+            self.place(id).mode = Mode::Attached { after: passed.max(early.next.after) };
+            if self.is_current_at(early.next, page) {
+                self.tell(id, Content::Current, queues);
+            }
+        }
+    }
+
+    /// A map is also current after each sweep, unless that has begun before an interruption.
+    fn is_current_at(&self, next: Cursor, page: &Page) -> bool {
+        let is_recent = self.hello.is_some_and(|(hello, _)| next.after >= hello.newest);
+        next.after == page.newest || page.is_sweep && next.sweep.is_none() && is_recent
     }
 
     /// Returns the number that an attached subscription has passed.
@@ -323,16 +447,19 @@ impl Link {
     }
 
     /// A hole concerns all subscriptions. Each learns of it before its next publication, or at the end of the page.
-    fn on_shared_items(&mut self, items: Vec<(u64, Arc<Item>)>, queues: &mut Queues) {
+    fn on_shared_items(&mut self, items: Vec<Numbered>, queues: &mut Queues) {
         let mut hole = None;
         let mut ids = Vec::new();
-        for (number, item) in items {
+        for Numbered { number, item, is_replaced } in items {
             let Some(key) = item.key() else {
                 hole = Some((number, item));
                 continue;
             };
             queues.find(key, &mut ids);
             for id in ids.drain(..) {
+                if is_replaced && self.place(id).is_map {
+                    continue;
+                }
                 if let Some((end, overrun)) = &hole {
                     self.offer(id, *end, overrun, queues);
                 }
@@ -366,14 +493,16 @@ impl Link {
 
     pub(super) fn end(mut self, last: Option<u64>, queues: &mut Queues) {
         for id in self.ids() {
-            let Place { mode, told } = *self.place(id);
+            let Place { mode, told, .. } = *self.place(id);
             let is_complete = match mode {
                 Mode::Attached { .. } => last.is_some(),
-                Mode::Detached { from: Position::At(cursor), .. } => last.is_some_and(|last| cursor.after >= last),
-                // The publisher has ended before the subscription has started.
-                Mode::Detached { .. } => true,
+                Mode::Late => last == Some(0),
+                // Without a number, the publisher has ended before the subscription has started.
+                Mode::Detached { from, .. } => {
+                    passed_at(from).is_none_or(|after| last.is_some_and(|last| after >= last))
+                }
             };
-            self.set_mode(id, Mode::Attached { after: 0 }, queues);
+            self.set_mode(id, Mode::Late, queues);
             if told == Told::NothingOfDead && self.is_interrupted {
                 continue;
             }
@@ -395,8 +524,11 @@ impl Link {
 
     /// Adds an item to a buffer, unless it only repeats the state of the publisher.
     fn push(&mut self, id: SubscriptionId, item: Arc<Item>, queues: &mut Queues) {
-        let told = &mut self.place(id).told;
+        let Place { told, is_map, .. } = self.place(id);
         *told = match (&item.content, *told) {
+            // A map needs no publication that has left the history.
+            (Content::Overrun, _) if *is_map => return,
+            (Content::Reset, _) => Told::Behind,
             (Content::Overrun, Told::Overrun)
             | (Content::Current, Told::Current)
             | (Content::Interrupted, Told::Interrupted) => return,
@@ -407,4 +539,8 @@ impl Link {
         };
         queues.push(id, item);
     }
+}
+
+fn concerns(item: &Item, pattern: &str) -> bool {
+    item.key().is_none_or(|key| matches(pattern.as_bytes(), key.as_bytes()))
 }

@@ -12,7 +12,13 @@ use crate::queue::{Content, Item};
 /// A page whose items have increasing numbers up to its end. A hole is an item with [`Content::Overrun`].
 pub(crate) struct CheckedPage {
     pub(crate) page: Page,
-    pub(crate) items: Vec<(u64, Arc<Item>)>,
+    pub(crate) items: Vec<Numbered>,
+}
+
+pub(crate) struct Numbered {
+    pub(super) number: u64,
+    pub(super) item: Arc<Item>,
+    pub(super) is_replaced: bool,
 }
 
 pub(crate) struct PageReader {
@@ -27,7 +33,7 @@ impl PageReader {
     }
 
     pub(crate) fn read(&mut self, response: Response) -> Result<Option<CheckedPage>, Violation> {
-        let (Response::Part(records) | Response::Page(Page { records, .. })) = &response;
+        let (Response::Part(records) | Response::Page(Page { records, .. })) = &response else { return Err(Violation) };
         if self.parts.len() + records.len() > MAX_PAGE_SIZE {
             return Err(Violation);
         }
@@ -36,20 +42,30 @@ impl PageReader {
         }
         let Response::Page(page) = response else { return Ok(None) };
         let parts = std::mem::take(&mut self.parts);
-        let end = page.own.map_or(page.shared, |own| own.next.after);
+        let end = match (&page.own, &page.early) {
+            _ if page.is_sweep => page.newest,
+            (Some(own), _) => own.next.after,
+            (None, Some(early)) => early.next.after,
+            (None, None) => page.shared,
+        };
         let items = self.items(if parts.is_empty() { &page.records } else { &parts }, end)?;
         Ok(Some(CheckedPage { page, items }))
     }
 
     /// Each item gets a copy of its bytes, because it would otherwise keep the whole page in memory.
-    fn items(&mut self, records: &[u8], end: u64) -> Result<Vec<(u64, Arc<Item>)>, Violation> {
+    fn items(&mut self, records: &[u8], end: u64) -> Result<Vec<Numbered>, Violation> {
         let records = read_records(records)?;
         let mut items = Vec::with_capacity(records.len());
         let mut last = 0;
+        let mut replaced = 0;
         for (number, record) in records {
             let content = match record {
                 Record::Header(bytes) => {
                     self.add_header(bytes)?;
+                    continue;
+                }
+                Record::Replaced => {
+                    replaced = number;
                     continue;
                 }
                 _ if number <= last || number > end => return Err(Violation),
@@ -61,7 +77,8 @@ impl PageReader {
                 }
             };
             last = number;
-            items.push((number, Arc::new(Item { publisher: self.publisher.clone(), content })));
+            let item = Arc::new(Item { publisher: self.publisher.clone(), content });
+            items.push(Numbered { number, item, is_replaced: number == replaced });
         }
         Ok(items)
     }

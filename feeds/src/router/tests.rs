@@ -15,9 +15,9 @@ use self::oracle::{PATTERNS, Truth, View, random_key};
 use super::link::Next;
 use super::page::PageReader;
 use super::*;
-use crate::log::{Log, Settings};
-use crate::pager::{Access, Pager};
-use crate::protocol::{Cursor, PAGE_LEN, Page, Request, Response, Then, Violation};
+use crate::log::{Access, Log, Settings};
+use crate::pager::Pager;
+use crate::protocol::{Cursor, Hello, PAGE_LEN, PAGE_SIZE, Page, Position, Request, Response, Sweep, Then, Violation};
 use crate::queue::Content;
 use crate::{Change, Gap};
 
@@ -36,8 +36,14 @@ impl Source {
         Self { log: Log::new(settings).into(), truth: truth.into(), meddler: None.into(), settings }
     }
 
+    /// Each publication takes one second.
+    fn age(&self) -> Duration {
+        Duration::from_secs(self.truth.borrow().list.len() as u64)
+    }
+
     /// Without a size, it removes the key.
     fn publish(&self, key: &str, size: Option<usize>) {
+        self.log.borrow_mut().set_age(self.age());
         let list = &mut self.truth.borrow_mut().list;
         list.push((key.to_owned(), size.is_some()));
         let Some(size) = size else { return self.log.borrow_mut().remove(key.as_bytes()) };
@@ -69,6 +75,8 @@ struct Pair {
     requests: VecDeque<Request>,
     router: Router,
     views: BTreeMap<SubscriptionId, View>,
+    /// Whether the publisher sends no hello and no early pages, as in 0.1.3.
+    is_old: bool,
 }
 
 fn publisher() -> MailboxId {
@@ -80,10 +88,11 @@ impl Pair {
     fn new(source: Source) -> Self {
         let (pages, requests, router, views) = Default::default();
         let pager = Pager::new(source.settings.history_size, None);
-        let mut pair = Self { source, pager, pages, reader: PageReader::new(publisher()), requests, router, views };
-        pair.subscribe("a/*", Position::Latest);
+        let mut pair =
+            Self { source, pager, pages, reader: PageReader::new(publisher()), requests, router, views, is_old: false };
+        pair.subscribe("a/*", Kind::Live);
         pair.router.add_publisher(publisher());
-        pair.link(Link::on_call_started);
+        pair.start_call();
         pair
     }
 
@@ -91,20 +100,37 @@ impl Pair {
         work(self.router.links.values_mut().next().unwrap(), &mut self.router.queues)
     }
 
-    fn subscribe(&mut self, pattern: &'static str, from: Position) -> SubscriptionId {
-        let (id, awaited) = self.router.subscribe(pattern.to_owned(), from, false);
-        let owes_all = awaited.is_empty() || from == Position::History && self.source.truth.borrow().keeps_all;
-        self.views.insert(id, View::new(pattern, if owes_all { 0 } else { usize::MAX }));
+    fn subscribe(&mut self, pattern: &'static str, kind: Kind) -> SubscriptionId {
+        let (id, awaited) = self.router.subscribe(pattern.to_owned(), kind, false, self.source.age());
+        let truth = self.source.truth.borrow();
+        let owed_after = match kind {
+            Kind::Replay if awaited.is_empty() || truth.keeps_all => 0,
+            Kind::Live if awaited.is_empty() => truth.list.len(),
+            _ => usize::MAX,
+        };
+        let mut view = View::new(pattern, owed_after);
+        if !self.is_old && kind != Kind::Replay {
+            view.began_after = truth.list.len();
+            view.is_map = kind == Kind::Map && truth.keeps_latest;
+        }
+        self.views.insert(id, view);
         id
     }
 
     fn reconnect(&mut self) {
         self.link(Link::on_call_failed);
+        self.start_call();
+    }
+
+    fn start_call(&mut self) {
         self.pager = Pager::new(self.source.settings.history_size, None);
         self.reader = PageReader::new(publisher());
         self.pages.clear();
         self.requests.clear();
-        self.link(Link::on_call_started);
+        let age = self.source.age();
+        let hello = Hello { age, newest: age.as_secs(), keeps_latest: self.source.settings.keeps_latest };
+        let hello = (!self.is_old).then_some(hello);
+        self.link(|link, queues| link.on_call_started(hello, age, queues));
     }
 
     /// Takes one of the five steps of the call. Returns whether it was possible.
@@ -125,13 +151,17 @@ impl Pair {
                 self.pages.push_back(page);
             }
             2 => {
-                let Some(page) = self.pager.shared_page(0, false, &self.source) else { return false };
+                let early = if self.is_old { None } else { self.pager.early_page(self.source.age(), &self.source) };
+                let Some(page) = early.or_else(|| self.pager.shared_page(0, false, &self.source)) else { return false };
                 self.pages.push_back(page);
             }
             _ => {
                 let Some(page) = self.pages.pop_front() else { return false };
                 let checked = self.reader.read(Response::Page(page)).unwrap().unwrap();
                 self.link(|link, queues| link.on_page(checked, queues)).unwrap();
+                if self.link(|link, _| link.is_unresponsive()) {
+                    self.start_call();
+                }
             }
         }
         for (id, view) in &mut self.views {
@@ -188,19 +218,24 @@ fn random_orders_keep_the_guarantees() {
         println!("seed {seed}");
         let rng = &mut Rng::with_seed(seed);
         let mut pair = Pair::new(Source::new([0, 400, 2_000_000, usize::MAX][rng.usize(..4)], rng.usize(..4) > 0));
+        pair.is_old = seed % 7 == 0;
+        pair.start_call();
+        let page_size = [0, 40, PAGE_SIZE][rng.usize(..3)];
         pair.source.meddler.replace(Some(rng.fork()));
         for _ in 0..rng.usize(..800) {
+            pair.pager.set_page_size(page_size);
             let id = rng.choice(pair.views.keys().copied());
             match (rng.usize(..100), id) {
                 (0, _) => pair.reconnect(),
                 (1..=3, _) => {
                     _ = pair
-                        .subscribe(rng.choice(PATTERNS).unwrap(), [Position::Latest, Position::History][rng.usize(..2)])
+                        .subscribe(rng.choice(PATTERNS).unwrap(), [Kind::Live, Kind::Replay, Kind::Map][rng.usize(..3)])
                 }
                 (4..=5, Some(id)) => {
                     pair.router.unsubscribe(id);
                     pair.views.remove(&id);
                 }
+                (6, Some(id)) => pair.router.skip_unresponsive(id, &[publisher()]),
                 (7, _) if seed % 5 == 0 => pair.pager.stop_filtering(),
                 (8, _) => (0..rng.usize(..30)).for_each(|_| pair.source.publish_random(rng)),
                 (9..=20, _) => pair.source.publish_random(rng),
@@ -238,8 +273,10 @@ fn overrun_starts_at_the_size_of_the_history() {
 }
 
 fn read(pair: &mut Pair, pattern: &str, from: Position) -> Result<(), Violation> {
-    pair.pager
-        .on_request(Request::Read { id: SubscriptionId(9), pattern: pattern.to_owned(), from, room: 0 }, &pair.source)
+    pair.pager.on_request(
+        Request::Read { id: SubscriptionId(9), pattern: pattern.to_owned(), from, room: 0, is_map: false },
+        &pair.source,
+    )
 }
 
 #[test]
@@ -260,7 +297,9 @@ fn key_that_is_too_costly_to_match_is_left_to_the_subscriber() {
         let (source, mut pager) = (Source::new(1000, false), Pager::new(1000, None));
         for bits in 0..1 << depth {
             let pattern = (0..depth).map(|bit| ["a/", "*/"][bits >> bit & 1]).collect::<String>() + "other";
-            pager.on_request(Request::Attach { id: SubscriptionId(bits as u64), pattern }, &source).unwrap();
+            pager
+                .on_request(Request::Attach { id: SubscriptionId(bits as u64), pattern, is_map: false }, &source)
+                .unwrap();
         }
         pager.on_request(Request::Start { after: 0 }, &source).unwrap();
         source.publish(&("a/".repeat(depth) + "key"), Some(0));
@@ -276,7 +315,15 @@ fn invalid_requests_end_the_call() {
     pair.settle();
     assert!(read(&mut pair, "a", Position::At(Cursor::after(0))).is_ok());
     assert!(read(&mut pair, "a", Position::At(Cursor::after(u64::MAX))).is_err());
-    assert!(read(&mut pair, "a", Position::At(Cursor { after: 0, snapshot: 1 })).is_err());
+    assert!(read(&mut pair, "a", Position::At(Cursor::with_snapshot(1))).is_err());
+    assert!(read(&mut pair, "a", Position::Since { age: Duration::MAX, after: 0 }).is_ok());
+    assert!(read(&mut pair, "a", Position::Since { age: Duration::ZERO, after: 1 }).is_err());
+    for (until, is_map, is_valid) in [(0, true, true), (1, true, false), (0, false, false)] {
+        let from = Position::At(Cursor { sweep: Some(Sweep { until, slot: u32::MAX }), ..Cursor::default() });
+        let read = Request::Read { id: SubscriptionId(9), pattern: "a".to_owned(), from, room: 0, is_map };
+        assert_eq!(pair.pager.on_request(read, &pair.source).is_ok(), is_valid);
+        pair.run_call();
+    }
     assert!(read(&mut pair, &"a".repeat(256), Position::Latest).is_err());
 }
 
@@ -331,11 +378,26 @@ fn requests_wait_while_1024_reads_are_open() {
     pager.on_request(Request::Start { after: 0 }, &source).unwrap();
     for id in 0..1024 {
         assert!(pager.takes_requests());
-        let from = Position::At(Cursor { after: 0, snapshot: 0 });
-        let read = Request::Read { id: SubscriptionId(id), pattern: "a".to_owned(), from, room: 0 };
+        let from = Position::At(Cursor::default());
+        let read = Request::Read { id: SubscriptionId(id), pattern: "a".to_owned(), from, room: 0, is_map: false };
         pager.on_request(read, &source).unwrap();
     }
     assert!(!pager.takes_requests());
     pager.own_page(&source).unwrap();
     assert!(pager.takes_requests());
+}
+
+#[test]
+fn early_pages_start_after_a_backlog_of_250_ms() {
+    for (millis, is_early) in [(249, false), (250, true)] {
+        let mut pair = Pair::new(Source::new(usize::MAX, false));
+        pair.settle();
+        pair.pager.set_page_size(0);
+        (0..10).for_each(|_| pair.source.publish("a/1", Some(0)));
+        let pages = [0, millis, millis].map(|millis| {
+            pair.pager.shared_page(0, false, &pair.source).unwrap();
+            pair.pager.early_page(Duration::from_millis(millis), &pair.source).is_some()
+        });
+        assert_eq!(pages, [false, false, is_early]);
+    }
 }

@@ -4,35 +4,50 @@ use std::error::Error;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use distribute::__companion::round_trip;
 use distribute::rpc::{RequestStream, StreamSender};
-use distribute::{CallContext, NodeId};
+use distribute::{CallContext, Node, NodeId};
 use tokio::sync::oneshot;
 use tokio::task::yield_now;
 use tokio::time::sleep;
 
-use crate::TARGET;
 use crate::pager::Pager;
-use crate::protocol::{Open, Page, Request, Response};
+use crate::protocol::{Hello, Open, Page, Request, Response};
 use crate::source::Source;
+use crate::window::Window;
+use crate::{TARGET, key};
 
 /// Maximum memory of the patterns of one call, and of all calls to a node, in bytes.
 const MAX_PATTERNS_PER_CALL: usize = 16 << 20;
 const MAX_PATTERNS: usize = 64 << 20;
 
-/// Maximum size of a response without its records, in bytes.
+/// Maximum size of a response without its records and its pattern, in bytes.
 const PAGE_OVERHEAD: u64 = 128;
+
+/// The usual size of the same, in bytes.
+const USUAL_OVERHEAD: usize = 32;
 
 /// Time in which a call may send its last pages.
 const LAST_PAGES: Duration = Duration::from_millis(100);
 
 type Outcome = Result<(), Box<dyn Error + Send + Sync>>;
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Version {
+    /// The subscriber has version 0.1.3.
+    Old,
+    Current,
+}
+
 struct Call<'a> {
+    node: &'a Node,
     source: &'a Source,
     caller: NodeId,
     /// Whether flushes wait for the caller.
     is_awaited: bool,
     pager: Pager,
+    /// `None` for [`Version::Old`].
+    window: Option<Window>,
     responses: &'a mut StreamSender<Response>,
     /// Maximum size of the records in one response, in bytes.
     max_part: usize,
@@ -43,8 +58,10 @@ struct Call<'a> {
 }
 
 pub(super) async fn serve(
+    node: &Node,
     source: &Source,
     all_patterns: &AtomicUsize,
+    version: Version,
     open: Open,
     requests: RequestStream<Request>,
     mut responses: StreamSender<Response>,
@@ -54,12 +71,14 @@ pub(super) async fn serve(
     }
     let caller = CallContext::current().expect("this is a handler").caller().clone();
     let mut call = Call {
+        node,
         source,
         caller,
         is_awaited: !open.is_untyped,
         pager: Pager::new(source.settings.history_size, open.is_untyped.then_some(source.untype)),
+        window: (version == Version::Current).then(Window::new),
         responses: &mut responses,
-        max_part: open.max_message_size.saturating_sub(PAGE_OVERHEAD).max(PAGE_OVERHEAD) as usize,
+        max_part: open.max_message_size.saturating_sub(PAGE_OVERHEAD + key::MAX_LEN as u64).max(PAGE_OVERHEAD) as usize,
         all_patterns,
         own_patterns: 0,
         progress: 0,
@@ -96,44 +115,89 @@ impl Call<'_> {
         replaced
     }
 
-    /// Sends own pages and shared pages in turn.
+    /// Sends own pages and the other pages in turn.
     async fn run(&mut self, mut requests: RequestStream<Request>) -> Outcome {
         let source = self.source;
+        if let Some(window) = &self.window {
+            self.pager.set_page_size(window.page_size());
+            let keeps_latest = source.settings.keeps_latest;
+            let hello = Hello { age: source.started.elapsed(), newest: source.newest(), keeps_latest };
+            self.responses.send(Response::Hello(hello)).await?;
+        }
+        // Set if another page has filled the window.
+        let mut is_own_turn = false;
         loop {
             let changed = source.changed.notified();
             let has_ended = *source.has_ended.borrow();
-            if let Some(page) = self.pager.shared_page(source.flushed(), has_ended, source) {
+            if (has_ended || self.has_room() && !is_own_turn)
+                && let Some(page) = self.page_for_attached(has_ended)
+            {
                 let is_last = page.is_last;
                 self.send(page).await?;
                 if is_last {
                     return Ok(());
                 }
+                is_own_turn = self.pager.has_reads() && !self.has_room();
             }
             self.report_progress();
-            let has_more = self.pager.has_reads() || self.pager.is_before(source.newest());
+            let has_more = is_own_turn || self.pager.has_reads() || self.pager.is_before(source.newest());
+            let can_continue = has_more && (has_ended || self.has_room());
             // Requests go first, because they may cancel a read.
             tokio::select! {
                 biased;
                 request = requests.next(), if self.pager.takes_requests() => {
-                    self.pager.on_request(request.ok_or("the requests have ended")??, source)?;
+                    self.on_request(request.ok_or("the requests have ended")??)?;
                     self.report_progress();
                 }
-                () = yield_now(), if has_more => {
+                () = yield_now(), if can_continue => {
+                    is_own_turn = false;
                     if let Some(page) = self.pager.own_page(source) {
                         self.send(page).await?;
                     }
                 }
-                () = changed, if !has_more => {}
+                () = changed, if !can_continue => {}
             }
             self.limit_patterns();
         }
     }
 
+    /// The window does not apply while pongs wait behind other requests.
+    fn has_room(&self) -> bool {
+        self.window.as_ref().is_none_or(Window::has_room) || !self.pager.takes_requests()
+    }
+
+    fn page_for_attached(&mut self, has_ended: bool) -> Option<Page> {
+        let source = self.source;
+        if self.window.is_some()
+            && let Some(page) = self.pager.early_page(source.started.elapsed(), source)
+        {
+            return Some(page);
+        }
+        self.pager.shared_page(source.flushed(), has_ended, source)
+    }
+
+    fn on_request(&mut self, request: Request) -> Outcome {
+        match (request, &mut self.window) {
+            (Request::Pong, Some(window)) => {
+                window.on_pong(self.source.started.elapsed(), round_trip(self.node, &self.caller))?;
+                self.pager.set_page_size(window.page_size());
+            }
+            (request, _) => self.pager.on_request(request, self.source)?,
+        }
+        Ok(())
+    }
+
     async fn send(&mut self, mut page: Page) -> Outcome {
+        let size = page.records.len() + USUAL_OVERHEAD;
+        let needs_ping = self.window.as_mut().is_some_and(|window| window.on_page(size, self.source.started.elapsed()));
         while page.records.len() > self.max_part {
             self.responses.send(Response::Part(page.records.split_to(self.max_part))).await?;
         }
-        Ok(self.responses.send(Response::Page(page)).await?)
+        self.responses.send(Response::Page(page)).await?;
+        if needs_ping {
+            self.responses.send(Response::Ping).await?;
+        }
+        Ok(())
     }
 
     fn report_progress(&mut self) {

@@ -17,7 +17,7 @@ use tokio::time::{Instant, Sleep, sleep, timeout};
 
 use super::state::State;
 use crate::TARGET;
-use crate::protocol::{FOLLOW, Open, Request, Response, Violation};
+use crate::protocol::{FOLLOW, Follow, Hello, OLD_FOLLOW, Open, Request, Response, Violation};
 use crate::router::link::{Link, Next};
 use crate::router::page::PageReader;
 
@@ -42,20 +42,44 @@ enum Failure {
     Violation(#[from] Violation),
 }
 
-/// Number of the last publication of an ended publisher, if it is known.
-type Last = Option<u64>;
+enum Ending {
+    /// The publisher has ended. Has the number of its last publication, if that is known.
+    Publisher(Option<u64>),
+    /// A subscription needs a new call.
+    Restart,
+}
+
+type Streams = (RequestSender<Request>, ResponseStream<Response>);
+
+/// Removes a publisher from the health when its task ends or is aborted.
+struct HealthGuard<'a>(&'a State, &'a MailboxId);
+
+impl Drop for HealthGuard<'_> {
+    fn drop(&mut self) {
+        self.0.change_health(|health| {
+            health.overloaded.set(self.1, false);
+            health.without_latest.set(self.1, false);
+        });
+    }
+}
 
 pub(super) async fn follow(state: Arc<State>, publisher: MailboxId, mut is_listed: watch::Receiver<bool>) {
     let mut backoff = Backoff::new(&state.node, CALLS);
+    let _health = HealthGuard(&state, &publisher);
     let last = loop {
         let started = Instant::now();
         let error = match call(&state, &publisher).await {
-            Ok(last) => break last,
+            Ok(Ending::Publisher(last)) => break last,
+            Ok(Ending::Restart) => continue,
             // A drained node has no publishers.
             Err(Failure::Call(CallError::ShuttingDown)) => break None,
             Err(Failure::Call(CallError::NotSent(SendError::Shutdown))) => return state.stop(),
             Err(error) => error,
         };
+        state.change_health(|health| {
+            health.overloaded.set(&publisher, matches!(error, Failure::Call(CallError::Overloaded)));
+            health.without_latest.set(&publisher, false);
+        });
         if state.with_link(&publisher, Link::on_call_failed) == Some(true) {
             tracing::info!(target: TARGET, feed = state.feed, %publisher, %error, "feed interrupted");
         }
@@ -87,16 +111,42 @@ async fn may_return(state: &State, publisher: &MailboxId, is_listed: &mut watch:
     false
 }
 
-async fn call(state: &State, publisher: &MailboxId) -> Result<Last, Failure> {
+async fn open(state: &State, publisher: &MailboxId, method: Follow) -> Result<Streams, CallError> {
     let open = Open {
         feed: state.feed.clone(),
         publisher: publisher.serial(),
         is_untyped: state.is_untyped,
         max_message_size: state.node.config().max_message_size as u64,
     };
-    let (requests, responses) =
-        state.node.call_bidi_stream(publisher.node(), FOLLOW, open).start_timeout(START_TIMEOUT).await?;
-    state.with_link(publisher, Link::on_call_started);
+    state.node.call_bidi_stream(publisher.node(), method, open).start_timeout(START_TIMEOUT).await
+}
+
+async fn call(state: &State, publisher: &MailboxId) -> Result<Ending, Failure> {
+    let (requests, mut responses) = match open(state, publisher, FOLLOW).await {
+        Err(CallError::NoSuchMethod(_)) => {
+            let streams = open(state, publisher, OLD_FOLLOW).await?;
+            return exchange(state, publisher, None, streams).await;
+        }
+        opened => opened?,
+    };
+    match responses.next().await.transpose()? {
+        Some(Response::Hello(hello)) => exchange(state, publisher, Some(hello), (requests, responses)).await,
+        Some(_) => Err(Violation.into()),
+        None => Ok(Ending::Publisher(None)),
+    }
+}
+
+async fn exchange(
+    state: &State,
+    publisher: &MailboxId,
+    hello: Option<Hello>,
+    (requests, responses): Streams,
+) -> Result<Ending, Failure> {
+    state.change_health(|health| {
+        health.overloaded.set(publisher, false);
+        health.without_latest.set(publisher, hello.is_some_and(|hello| !hello.keeps_latest));
+    });
+    state.with_link(publisher, |link, queues| link.on_call_started(hello, state.now(), queues));
     // The publisher reads no requests while it waits for this node to read, so neither half may wait for the other.
     tokio::select! {
         biased;
@@ -105,22 +155,35 @@ async fn call(state: &State, publisher: &MailboxId) -> Result<Last, Failure> {
     }
 }
 
-async fn read(state: &State, publisher: &MailboxId, mut responses: ResponseStream<Response>) -> Result<Last, Failure> {
+async fn read(
+    state: &State,
+    publisher: &MailboxId,
+    mut responses: ResponseStream<Response>,
+) -> Result<Ending, Failure> {
     let mut reader = PageReader::new(publisher.clone());
-    while let Some(response) = responses.next().await {
-        let Some(checked) = reader.read(response?)? else { continue };
+    while let Some(response) = responses.next().await.transpose()? {
+        if let Response::Ping = response {
+            state.with_link(publisher, Link::on_ping);
+            continue;
+        }
+        let Some(checked) = reader.read(response)? else { continue };
         let last = checked.page.is_last.then_some(checked.page.newest);
         let is_large = checked.items.len() > 1;
-        state.with_link(publisher, |link, queues| link.on_page(checked, queues)).transpose()?;
+        let handled =
+            state.with_link(publisher, |link, queues| link.on_page(checked, queues).map(|()| link.is_unresponsive()));
+        let needs_restart = handled.transpose()? == Some(true);
         if last.is_some() {
-            return Ok(last);
+            return Ok(Ending::Publisher(last));
+        }
+        if needs_restart {
+            return Ok(Ending::Restart);
         }
         if is_large {
             // The subscriptions may need this thread to make room.
             tokio::task::yield_now().await;
         }
     }
-    Ok(None)
+    Ok(Ending::Publisher(None))
 }
 
 async fn write(

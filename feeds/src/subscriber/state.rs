@@ -3,9 +3,12 @@
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::Waker;
+use std::time::Duration;
 
 use distribute::{MailboxId, Node};
+use tokio::time::Instant;
 
+use super::health::Health;
 use crate::lock;
 use crate::queue::Queues;
 use crate::router::Router;
@@ -16,6 +19,8 @@ pub(crate) struct State {
     pub(crate) feed: String,
     pub(super) is_untyped: bool,
     router: Mutex<Router>,
+    health: Mutex<Health>,
+    started: Instant,
     /// Whether the node has stopped. It changes under the lock of `router`.
     has_stopped: AtomicBool,
 }
@@ -27,8 +32,21 @@ impl State {
             feed: feed.to_owned(),
             is_untyped,
             router: Mutex::default(),
+            health: Mutex::default(),
+            started: Instant::now(),
             has_stopped: false.into(),
         }
+    }
+
+    /// Returns the time for the router.
+    pub(crate) fn now(&self) -> Duration {
+        self.started.elapsed()
+    }
+
+    pub(crate) fn change_health(&self, change: impl FnOnce(&mut Health)) {
+        let mut health = lock(&self.health);
+        change(&mut health);
+        health.report(&self.node, &self.feed);
     }
 
     /// Uses the router, and then wakes the tasks that can continue.
@@ -56,7 +74,7 @@ impl State {
 
     /// Ends the subscriptions after their buffered events.
     pub(super) fn stop(&self) {
-        self.with_router(|Router { queues, links }| {
+        self.with_router(|Router { queues, links, .. }| {
             self.has_stopped.store(true, Ordering::Relaxed);
             links.clear();
             queues.woken.extend(queues.by_id.values_mut().filter_map(|queue| queue.waker.take()));

@@ -2,10 +2,10 @@
 
 use distribute_feeds::Latest;
 use futures_util::FutureExt;
-use kit::{World, ip, secs, within};
-use tokio::time::sleep;
+use kit::{World, ip, secs, until, within};
+use tokio::time::{sleep, timeout};
 
-use crate::PRICES;
+use crate::{Feed, PRICES};
 
 async fn next(map: &mut Latest<u64>) -> (Option<u64>, bool) {
     let (key, value) = within(secs(60), map.next()).await.unwrap();
@@ -61,9 +61,71 @@ async fn slow_reader_gets_each_changed_key_once() {
     let mut map = PRICES.latest(&node, "*").await.unwrap();
     for (key, price) in [("b", 1), ("gone", 2), ("a", 3), ("b", 4)] {
         publisher.publish(key, &price).unwrap();
+        publisher.flush().await.unwrap();
     }
     publisher.remove("gone").unwrap();
     sleep(secs(1)).await;
     let changes = Vec::from_iter(std::iter::from_fn(|| map.next().now_or_never()?));
     assert_eq!(changes, [("b".to_owned(), Some(4)), ("a".to_owned(), Some(3))]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn replaced_value_returns_only_while_its_publisher_is_alive() {
+    for (fate, ends) in ["alive", "killed", "paused"].into_iter().flat_map(|fate| [(fate, false), (fate, true)]) {
+        let world = World::new(1);
+        let nodes = world.cluster(3).await;
+        let [first, second] = [1, 2].map(|at| PRICES.publisher(&nodes[at]).unwrap());
+        let mut map = PRICES.latest(&nodes[0], "*").await.unwrap();
+        first.publish("k", &1).unwrap();
+        assert_eq!(next(&mut map).await, (Some(1), false));
+        sleep(secs(1)).await;
+        match fate {
+            "killed" => world.network.kill(ip(2)),
+            "paused" => world.network.freeze(ip(2)),
+            _ => {}
+        }
+        second.publish("k", &2).unwrap();
+        assert_eq!(next(&mut map).await, (Some(2), false));
+        match ends {
+            true => drop(second),
+            false => second.remove("k").unwrap(),
+        }
+        assert_eq!(within(secs(1), next(&mut map)).await, ((fate == "alive").then_some(1), false), "{fate}");
+        if fate == "paused" {
+            world.network.thaw(ip(2));
+            assert_eq!(within(secs(1), next(&mut map)).await, (Some(1), false));
+        }
+        assert!(timeout(secs(60), map.next()).await.is_err(), "{fate}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn skipped_value_also_replaces_that_of_a_dead_publisher() {
+    let world = World::new(1);
+    let nodes = world.cluster(3).await;
+    let [first, second] = [1, 2].map(|at| PRICES.publisher(&nodes[at]).unwrap());
+    let mut map = PRICES.latest(&nodes[0], "*").await.unwrap();
+    first.publish("k", &1).unwrap();
+    assert_eq!(next(&mut map).await, (Some(1), false));
+    world.network.kill(ip(2));
+    second.publish("k", &2).unwrap();
+    second.remove("k").unwrap();
+    assert_eq!(next(&mut map).await, (None, false));
+}
+
+#[tokio::test(start_paused = true)]
+async fn health_names_a_publisher_without_latest_values_while_a_map_needs_them() {
+    let nodes = World::new(1).cluster(2).await;
+    let publisher = Feed::<u64>::new("prices").publisher(&nodes[0]).unwrap();
+    let _events = PRICES.subscribe(&nodes[1], "*").await.unwrap();
+    sleep(secs(1)).await;
+    drop(PRICES.latest(&nodes[1], "*").await);
+    until("no map is left", || nodes[1].health().issues().is_empty()).await;
+    let mut map = PRICES.latest(&nodes[1], "*").await.unwrap();
+    let issue = nodes[1].health().issues()[0].to_string();
+    assert!(issue.contains("keep_latest") && issue.contains(&publisher.id().to_string()), "{issue}");
+    publisher.publish("k", &1).unwrap();
+    assert_eq!(next(&mut map).await, (Some(1), false));
+    drop(publisher);
+    until("no publisher is left", || nodes[1].health().issues().is_empty()).await;
 }

@@ -1,14 +1,18 @@
 //! Tests of feeds with whole nodes.
 
+mod freshness;
 mod guests;
 mod input;
+mod late_publishers;
 mod latest;
+mod many;
 mod mosquitto;
 mod operations;
 mod oracle;
 mod random;
 mod scenarios;
 mod short_programs;
+mod slow_paths;
 
 use distribute::Message;
 use distribute_feeds::{Change, Feed, Gap, Subscription};

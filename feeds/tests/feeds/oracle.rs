@@ -39,6 +39,12 @@ pub(crate) struct View {
     scanned: usize,
     /// Each match after this number must arrive.
     pub(crate) owed_after: usize,
+    /// Of the values up to this number, only the last one of each key may arrive.
+    pub(crate) began_after: usize,
+    /// Whether it needs only the last publication of each key. Its keys have no common order.
+    pub(crate) is_map: bool,
+    /// The highest value of each key so far.
+    highest: BTreeMap<String, usize>,
     /// The numbers that the last publication may have had, because a removal shows none.
     last: BTreeSet<usize>,
     map: BTreeMap<String, usize>,
@@ -55,6 +61,9 @@ impl View {
             matching,
             scanned,
             owed_after,
+            began_after: 0,
+            is_map: false,
+            highest: BTreeMap::new(),
             last: [0].into(),
             map,
             has_gap,
@@ -94,6 +103,15 @@ impl View {
 
     pub(crate) fn check(&mut self, change: Change<usize>, truth: &Truth) {
         self.scan(truth);
+        if let Change::Value { key, value } = &change
+            && *value <= self.began_after
+        {
+            let is_replaced = truth.list[*value..self.began_after].iter().any(|(other, _)| other == key);
+            assert!(truth.keeps_latest && !is_replaced, "oracle: {change:?} is older than its subscription");
+        }
+        if self.is_map {
+            return self.check_map(change, truth);
+        }
         match &change {
             Change::Value { key, value } => {
                 self.map.insert(key.clone(), *value);
@@ -129,6 +147,36 @@ impl View {
         self.state = Some(change);
     }
 
+    fn check_map(&mut self, change: Change<usize>, truth: &Truth) {
+        match &change {
+            Change::Value { key, value } => {
+                assert!(
+                    self.matching.contains(value) && truth.list[value - 1] == (key.clone(), true),
+                    "oracle: {change:?} is wrong"
+                );
+                assert!(self.highest.insert(key.clone(), *value) <= Some(*value), "oracle: {change:?} goes back");
+                self.map.insert(key.clone(), *value);
+                return;
+            }
+            Change::Removed { key } => {
+                let value = self.map.remove(key).unwrap_or(0);
+                assert!(truth.list[value..].contains(&(key.clone(), false)), "oracle: {change:?} goes back");
+                return;
+            }
+            Change::Gap(gap) => assert!(truth.has_ended, "oracle: {gap:?} has no cause"),
+            Change::Interrupted => {}
+            Change::Current => {
+                for &number in self.matching.iter().filter(|number| **number <= self.began_after) {
+                    let key = &truth.list[number - 1].0;
+                    let is_removed = || truth.list[number - 1..].contains(&(key.clone(), false));
+                    assert!(self.map.contains_key(key) || is_removed(), "oracle: a current map lacks {key}");
+                }
+            }
+            Change::Cleared => self.map.clear(),
+        }
+        self.state = Some(change);
+    }
+
     fn advance(&mut self, change: &Change<usize>, is_it: impl Fn(usize) -> bool) {
         let next: BTreeSet<_> =
             self.matching.iter().copied().filter(|number| is_it(*number) && self.can_follow(*number)).collect();
@@ -144,6 +192,6 @@ impl View {
             return self.map.is_empty() && matches!(self.state, None | Some(Change::Cleared));
         }
         let has_latest = !truth.keeps_latest || self.times_of_map(truth).contains(&usize::MAX);
-        self.state == Some(Change::Current) && self.can_follow(usize::MAX) && has_latest
+        self.state == Some(Change::Current) && (self.is_map || self.can_follow(usize::MAX)) && has_latest
     }
 }

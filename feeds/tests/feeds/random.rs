@@ -9,7 +9,7 @@ use distribute_feeds::{FeedEvent, Publisher};
 use fastrand::Rng;
 use kit::{World, ip, millis, secs};
 use tokio::task::JoinSet;
-use tokio::time::sleep;
+use tokio::time::{Duration, Instant, sleep};
 
 use crate::oracle::{PATTERNS, Truth, View, random_key};
 use crate::{Change, Feed};
@@ -23,9 +23,14 @@ const ECHO: Method<Bytes, Bytes> = Method::new("echo");
 /// The first host is the seed, and never stops. The last three have an easy NAT, a hard one and a tunnel.
 const HOSTS: u8 = 6;
 
+/// A subscription may start too early by the delay of one message, which a short cut prolongs.
+const MAX_AGE_AT_START: Duration = Duration::from_secs(12);
+
 #[derive(Default)]
 struct Record {
     truths: BTreeMap<MailboxId, Truth>,
+    /// The time of each publication.
+    times: BTreeMap<MailboxId, Vec<Instant>>,
     readers: Vec<Reader>,
     events: usize,
 }
@@ -90,7 +95,7 @@ impl Member {
     }
 
     fn publish(&mut self, rng: &mut Rng, record: &Mutex<Record>) {
-        let truths = &mut record.lock().unwrap().truths;
+        let Record { truths, times, .. } = &mut *record.lock().unwrap();
         let publisher = self.publisher.get_or_insert_with(|| {
             let truth = Truth { keeps_latest: rng.usize(..4) > 0, keeps_all: rng.bool(), ..Truth::default() };
             let feed = if truth.keeps_latest { FEED.keep_latest() } else { FEED };
@@ -104,6 +109,7 @@ impl Member {
         let size = if rng.usize(..60) == 0 { 500_000 } else { 10 };
         for _ in 0..rng.usize(1..20) {
             let (key, is_value) = (random_key(rng), rng.usize(..3) > 0);
+            times.entry(publisher.id()).or_default().push(Instant::now());
             list.push((key.clone(), is_value));
             match is_value {
                 true => publisher.publish(key, &(list.len() as u64, vec![0; size].into())).unwrap(),
@@ -140,6 +146,12 @@ async fn read(node: Node, mut rng: Rng, record: Arc<Mutex<Record>>) {
         has_started: false,
         is_running: is_running.clone(),
     });
+    if !is_replay {
+        let Record { truths, readers, times, .. } = &mut *record.lock().unwrap();
+        for id in truths.keys() {
+            readers[at].view(id).began_after = times[id].partition_point(|time| time.elapsed() > MAX_AGE_AT_START);
+        }
+    }
     let subscribe = FEED.subscribe(&node, pattern);
     let mut events = if is_replay { subscribe.replay() } else { subscribe }.await.unwrap();
     {
@@ -162,7 +174,7 @@ async fn read(node: Node, mut rng: Rng, record: Arc<Mutex<Record>>) {
             Change::Current => Change::Current,
             Change::Cleared => Change::Cleared,
         };
-        let Record { truths, readers, events } = &mut *record.lock().unwrap();
+        let Record { truths, readers, events, .. } = &mut *record.lock().unwrap();
         readers[at].view(&publisher).check(change, &truths[&publisher]);
         *events += 1;
     }

@@ -1,0 +1,169 @@
+//! Publishers that are faster than the path to a subscriber.
+
+use std::time::Duration;
+
+use distribute::Node;
+use distribute::sim::Conditions;
+use distribute_feeds::Publisher;
+use futures_util::StreamExt;
+use futures_util::future::join_all;
+use kit::{World, ip, millis, secs, within};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep};
+
+use crate::Feed;
+use crate::freshness::{Clock, Freshness, Stamped};
+
+const FEED: Feed<Stamped> = Feed::new("stamps").keep_latest();
+
+struct Path {
+    world: World,
+    subscriber: Node,
+    publisher: Publisher<Stamped>,
+    clock: Clock,
+    load: JoinSet<()>,
+}
+
+impl Path {
+    /// Has a round trip of 40 ms.
+    async fn new(kbit: u64, feed: Feed<Stamped>) -> Self {
+        let world = World::new(1);
+        world.network.set_conditions(Conditions::default().latency(millis(20)).bandwidth(kbit * 125));
+        let nodes = world.cluster(2).await;
+        let publisher = feed.publisher(&nodes[0]).unwrap();
+        sleep(secs(1)).await;
+        Self { world, subscriber: nodes[1].clone(), publisher, clock: Clock(Instant::now()), load: JoinSet::new() }
+    }
+
+    fn repeat(&mut self, interval: Duration, step: impl Fn(&Publisher<Stamped>, usize) + Send + 'static) {
+        let publisher = self.publisher.clone();
+        self.load.spawn(async move {
+            for round in 0.. {
+                step(&publisher, round);
+                sleep(interval).await;
+            }
+        });
+    }
+
+    /// Publishes to the keys below a prefix in turn.
+    fn offer(&mut self, prefix: &'static str, keys: usize, size: usize, interval: Duration) {
+        let clock = self.clock;
+        self.repeat(interval, move |publisher, round| {
+            publisher.publish(format!("{prefix}/{}", round % keys), &clock.stamp(size)).unwrap()
+        });
+    }
+
+    async fn map(&self, pattern: &str) -> Freshness {
+        let map = FEED.latest(&self.subscriber, pattern).await.unwrap();
+        self.clock.observe(secs(15), map.map(|(key, value)| (key, value.unwrap()))).await
+    }
+
+    async fn values(&self, pattern: &str) -> Freshness {
+        let values = FEED.subscribe(&self.subscriber, pattern).await.unwrap().values();
+        self.clock
+            .observe(secs(15), values.map(|value| value.expect("oracle: the path has room for these values")))
+            .await
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn maps_skip_the_replaced_values_of_a_busy_key() {
+    for (size, interval, limit) in [(250, 5, 600), (1000, 20, 600), (50_000, 1000, 5000)] {
+        let mut path = Path::new(256, FEED).await;
+        path.offer("busy", 1, size, millis(interval));
+        for found in join_all((0..3).map(|_| path.map("**"))).await {
+            found.check(1, millis(limit));
+        }
+    }
+}
+
+/// The path carries all keys once in 2 s.
+#[tokio::test(start_paused = true)]
+async fn each_key_of_a_map_gets_its_turn() {
+    for (history_size, start) in [(0, 0), (8 << 20, 0), (8 << 20, 1)] {
+        let mut path = Path::new(256, FEED.history_size(history_size)).await;
+        path.offer("many", 60, 1000, millis(10));
+        path.offer("hot", 1, 10, millis(3));
+        sleep(secs(start)).await;
+        let (all, hot) = tokio::join!(path.map("**"), path.map("hot/*"));
+        all.check(61, secs(4));
+        hot.check(1, secs(1));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn maps_with_one_pattern_share_their_pages() {
+    let mut path = Path::new(256, FEED).await;
+    let maps = join_all((0..10).map(async |_| FEED.latest(&path.subscriber, "**").await)).await;
+    path.offer("many", 20, 1000, millis(10));
+    let changes = maps.into_iter().map(|map| map.unwrap().map(|(key, value)| (key, value.unwrap())));
+    for found in join_all(changes.map(|changes| path.clock.observe(secs(15), changes))).await {
+        found.check(20, secs(2));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn no_subscription_waits_for_the_backlog_of_another_one() {
+    for (pattern, history_size) in [("busy/*", 8 << 20), ("**", 8 << 20), ("**", 200_000)] {
+        let mut path = Path::new(256, FEED.history_size(history_size)).await;
+        let _behind = FEED.subscribe(&path.subscriber, pattern).await.unwrap();
+        path.offer("busy", 1, 1000, millis(20));
+        path.offer("alarm", 1, 10, millis(100));
+        let later = async {
+            sleep(secs(10)).await;
+            drop(within(secs(2), FEED.latest(&path.subscriber, "**")).await);
+            path.values("alarm/0").await
+        };
+        let (alarms, map, later) = tokio::join!(path.values("alarm/*"), path.map("busy/*"), later);
+        alarms.check(1, secs(1));
+        later.check(1, secs(1));
+        // Its values are a second copy, which gets a smaller share of the path.
+        map.check(1, secs(2));
+    }
+}
+
+/// The values take 60 % of the path, so two copies of them would not fit.
+#[tokio::test(start_paused = true)]
+async fn overlapping_subscriptions_catch_up_after_a_cut() {
+    let mut path = Path::new(256, FEED).await;
+    path.offer("busy", 1, 1000, millis(52));
+    let cut = async {
+        sleep(secs(1)).await;
+        path.world.network.cut(ip(1), ip(2));
+        sleep(secs(2)).await;
+        path.world.network.heal_all();
+    };
+    let readers = join_all(["**", "**", "busy/*", "*/0"].map(|pattern| path.values(pattern)));
+    for found in tokio::join!(readers, cut).0 {
+        found.check(1, millis(200));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn map_starts_complete_at_any_rate_of_updates() {
+    for load in ["other key", "own keys", "other removals", "own removals"] {
+        let mut path = Path::new(1000, FEED.history_size(10_000)).await;
+        let value = path.clock.stamp(500);
+        (0..1000).for_each(|key| path.publisher.publish(format!("map/{key}"), &value).unwrap());
+        match load {
+            "other key" => path.offer("other", 1, 5000, millis(1)),
+            "own keys" => path.offer("map", 1000, 500, millis(1)),
+            "other removals" => path.repeat(millis(1), |it, round| it.remove(format!("other/{round}")).unwrap()),
+            _ => path.repeat(millis(1), |it, round| it.remove(format!("map/gone{round}")).unwrap()),
+        }
+        let map = within(secs(6), FEED.latest(&path.subscriber, "map/*")).await.unwrap();
+        assert_eq!(map.to_map().len(), 1000, "oracle: a map is incomplete beside {load}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn short_lived_keys_do_not_delay_a_map() {
+    let mut path = Path::new(128, FEED).await;
+    let value = path.clock.stamp(0);
+    path.offer("hot", 1, 10, millis(10));
+    path.repeat(millis(2), move |publisher, round| {
+        publisher.publish(format!("{round:060}"), &value).unwrap();
+        publisher.remove(format!("{round:060}")).unwrap();
+    });
+    path.map("**").await.check(1, secs(2));
+}
