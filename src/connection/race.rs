@@ -127,6 +127,11 @@ pub(crate) async fn race_udp(shared: &Shared, name: &NodeName, purpose: Purpose)
                     Err(error) => failures.lookup = Some(error),
                 }
             }
+            // The dial of a seed starts before its member is known, and later callers wait for that dial.
+            address = shared.further_address(name, &failures.current), if failures.current.len() < 2 * MAX_ADDRESSES => {
+                waiting.push_back(address);
+                failures.current.push(address);
+            }
             () = sleep_until(next_attempt), if !waiting.is_empty() => {}
             // The callers would otherwise get a timeout, although the cause is known.
             () = sleep_until(deadline), if failures.cause().is_some() => break,

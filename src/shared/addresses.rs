@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Mutex;
 
+use tokio::sync::Notify;
+
 use super::Shared;
 use crate::id::{HostName, NodeName};
 use crate::util::sync::lock;
@@ -21,9 +23,21 @@ pub(crate) struct KnownAddresses {
     last: Mutex<BTreeMap<NodeName, SocketAddr>>,
     /// Result of the last lookup for each node with a DNS name.
     resolved: Mutex<BTreeMap<NodeName, Vec<SocketAddr>>>,
+    advertised_changed: Notify,
 }
 
 impl Shared {
+    /// Waits until a node has an advertised address besides the known ones, and returns it.
+    pub(crate) async fn further_address(&self, peer: &NodeName, known: &[SocketAddr]) -> SocketAddr {
+        loop {
+            let changed = self.addresses_of_peers.advertised_changed.notified();
+            if let Some(address) = self.advertised(peer).into_iter().find(|address| !known.contains(address)) {
+                return address;
+            }
+            changed.await;
+        }
+    }
+
     /// Returns the addresses of the host of a node, as far as they are known, and its advertised ones.
     pub(super) fn addresses_to_dial(&self, peer: &NodeName) -> Vec<SocketAddr> {
         if self.members.member(peer).is_some_and(|member| member.outbound_only) {
@@ -86,6 +100,9 @@ impl Shared {
             advertised.pop_first();
         }
         advertised.insert(node.clone(), addresses.to_vec());
+        if !addresses.is_empty() {
+            self.addresses_of_peers.advertised_changed.notify_waiters();
+        }
     }
 
     /// Returns the names of current and former peers and of this node: all nodes that may have session counters of this
@@ -118,5 +135,6 @@ impl Shared {
             known.insert(0, address);
         }
         known.truncate(MAX_ADDRESSES);
+        self.addresses_of_peers.advertised_changed.notify_waiters();
     }
 }
