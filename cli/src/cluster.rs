@@ -233,8 +233,11 @@ impl Cluster {
 
     /// Returns the member through which the tool reaches a node, if it cannot dial the node.
     pub(crate) fn forwarder(&self, node: &NodeName) -> Option<NodeName> {
-        Some(self.contact())
-            .filter(|contact| self.is_guest() || contact != node && self.outbound_only.borrow().contains(node))
+        Some(self.contact()).filter(|contact| self.is_guest() || contact != node && self.is_outbound_only(node))
+    }
+
+    pub(crate) fn is_outbound_only(&self, node: &NodeName) -> bool {
+        self.outbound_only.borrow().contains(node)
     }
 
     /// Calls a method of the inspection service.

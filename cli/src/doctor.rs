@@ -249,9 +249,9 @@ fn route(cluster: &Cluster, from: &NodeName, session: &SessionInfo) -> Option<Fi
         ));
     }
     let text = format!("connected through {relay}, round trip {rtt}; not directly: {reason}");
-    if *reason == RelayReason::DialFailed.to_string() {
+    if *reason == RelayReason::DialFailed.to_string() && !cluster.is_outbound_only(session.peer.name()) {
         // Servers on a LAN may be meant to have no port for laptops elsewhere.
-        let severity = if cluster.forwarder(from).is_some() { Warning } else { Problem };
+        let severity = if cluster.is_outbound_only(from) { Warning } else { Problem };
         let advice = "The relay is slower, and may fail too. Allow UDP from the first host to the port of the second one, in \
                       firewalls, security groups and routes.";
         return Some(Finding::new(severity, "unreachable-pair", pair, text, advice));

@@ -326,6 +326,8 @@ pub(crate) fn peer_stats(shared: &Shared, session: &Arc<Session>, traffic: Traff
         let relay = shared.endpoint().and_then(|endpoint| endpoint.relayed_socket().relay_of(connection.address()));
         let reason = match session.path_failure() {
             Some(_) => RelayReason::DialFailed,
+            // The peer would otherwise have dialled this node.
+            None if session.peer_flags.not_dialable && shared.expects_direct_path(session) => RelayReason::DialFailed,
             None => lock(&shared.punch_stats).reason(session.peer.name()),
         };
         Route::Relayed { relay, reason }

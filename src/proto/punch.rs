@@ -62,7 +62,7 @@ pub enum RelayReason {
     /// The peer did not respond at its addresses. A hard NAT has this effect too if the cluster has only one relay,
     /// because two are needed to detect it. The attempt is repeated after 1, 5 and then every 30 minutes.
     PunchFailed,
-    /// The peer accepts connections, but the dials of this node fail.
+    /// One of the nodes accepts connections, but the dials of the other one fail. On that node,
     /// [`HealthIssue::Relayed`](crate::membership::HealthIssue::Relayed) has their error.
     DialFailed,
 }

@@ -296,11 +296,15 @@ async fn laptop_reaches_servers_on_a_lan_through_forwarded_ports() {
         let laptop = world.builder_named("ann@laptop", ip(9)).network(&home).client().outbound_only();
         let laptop = laptop.join(servers[0].name()).join(public(1).to_string()).config(Config::wan());
         let laptop = serve(vec![laptop.start().await.unwrap()]).remove(0);
-        within(secs(30), laptop.ready()).await.unwrap();
+        within(secs(1), laptop.ready()).await.unwrap();
+        assert!(call(&laptop, &servers[0], 1).await < secs(1));
         call(&laptop, &servers[1], 1).await;
         within(secs(30), servers[2].membership().wait_for_alive(4)).await.unwrap();
         call(&servers[2], &laptop, 1).await;
         sleep(secs(15)).await;
         assert_eq!(laptop.health().is_healthy(), ports == 3);
+        let has_failed =
+            matches!(route(&servers[2], &laptop), Some(Route::Relayed { reason: RelayReason::DialFailed, .. }));
+        assert_eq!(has_failed, ports == 1);
     }
 }
