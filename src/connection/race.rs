@@ -12,7 +12,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
 use crate::error::{AuthError, ConnectError};
-use crate::id::{HostName, NodeName};
+use crate::id::{HostName, NodeName, is_virtual};
 use crate::proto::membership::MemberState;
 use crate::shared::Shared;
 use crate::shared::addresses::MAX_ADDRESSES;
@@ -68,7 +68,8 @@ pub(crate) async fn race_udp(shared: &Shared, name: &NodeName, purpose: Purpose)
         HostName::Ip(_) => Vec::new(),
         HostName::Dns(host) => endpoint.resolver().take_late(host, name.port()),
     };
-    let known = shared.last_address(name).into_iter().chain(failures.current.iter().copied());
+    let connected = connected_address(shared, name).filter(|_| purpose == Purpose::Relay);
+    let known = connected.into_iter().chain(shared.last_address(name)).chain(failures.current.iter().copied());
     let mut waiting: VecDeque<_> = known.chain(late.into_iter().take(MAX_ADDRESSES)).collect();
     let mut attempts = JoinSet::new();
     let mut tried = Vec::new();
@@ -146,6 +147,12 @@ pub(crate) async fn race_udp(shared: &Shared, name: &NodeName, purpose: Purpose)
     };
     shared.report_path_fault(Dialled::Node(name.clone()), &error);
     Err(error)
+}
+
+/// Returns the address of the direct connection to a node. A relay between two networks has only one of them in its name.
+fn connected_address(shared: &Shared, name: &NodeName) -> Option<SocketAddr> {
+    let address = shared.session(name)?.connection()?.transport().address();
+    (!is_virtual(address.ip())).then_some(address)
 }
 
 /// Failures of one race.
