@@ -52,10 +52,17 @@ impl NodeTask {
         }
     }
 
-    pub(super) fn on_direct_path(&self, session: &Session) {
+    pub(super) fn on_direct_path(&mut self, session: &Session, direct: &ConnectionDriver) {
         let error = lock(&session.direct_error).take();
         if error.is_some() {
             self.shared.event_log.path_restored(&session.peer);
+        }
+        let Some(endpoint) = self.shared.endpoint().filter(|_| self.shared.has_fallback) else { return };
+        let drivers = self.entries_of(session.id).filter_map(|entry| entry.driver.clone());
+        let replaced: Vec<_> = drivers.filter(|driver| driver.connection.is_relayed()).collect();
+        for driver in replaced {
+            let socket = endpoint.relayed_socket().clone();
+            self.tasks.spawn(socket.keep_shortcut(driver.connection.clone(), direct.connection.address()));
         }
     }
 

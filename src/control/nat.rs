@@ -30,7 +30,7 @@ impl NodeTask {
         let is_dialled = self.entries.get(&driver.id).is_some_and(|entry| entry.dialled.is_some());
         let role = if is_dialled { HandshakeRole::Dialler } else { HandshakeRole::Responder };
         if !driver.connection.is_relayed() {
-            self.on_direct_path(session);
+            self.on_direct_path(session, driver);
         }
         self.handle_nat(if driver.connection.is_relayed() {
             let local = self.shared.endpoint().map(|endpoint| endpoint.outgoing_addresses()).unwrap_or_default();

@@ -570,7 +570,10 @@ impl Node {
             self.sessions.set_outbound_only(member.id.name(), member.outbound_only, now);
         }
         if let Some((node, how)) = gone.filter(|(node, _)| *node.name() != self.name) {
-            self.fallback.forget(node.name());
+            // A restart repairs no path.
+            if live.is_none() {
+                self.fallback.forget(node.name());
+            }
             self.notify_directory(directory::Input::Gone { node: node.clone(), how }, now);
         }
         if let Some(member) = live.filter(|member| *member.id.name() != self.name) {

@@ -8,13 +8,14 @@
 //! name of any peer, but no acknowledgements, so it cannot keep traffic that it does not deliver.
 
 pub(crate) mod detour;
+mod shortcut;
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::io::{self, IoSliceMut};
 use std::net::SocketAddr;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
@@ -24,6 +25,7 @@ use quinn::{AsyncUdpSocket, UdpPoller};
 use tokio::sync::Notify;
 
 use self::detour::Detours;
+use self::shortcut::Shortcuts;
 use super::Connection;
 use crate::id::{NodeName, relayed_address};
 use crate::util::clock::now;
@@ -60,6 +62,7 @@ const PART_TIMEOUT: Duration = Duration::from_millis(200);
 pub(crate) struct RelayedSocket {
     state: Mutex<State>,
     pub(crate) detours: Detours,
+    shortcuts: Shortcuts,
 }
 
 #[derive(Debug, Default)]
@@ -240,15 +243,23 @@ impl RelayedSocket {
             drop(state);
             return self.detours.receive(peer, packet, now);
         }
-        state.arrived.push_back((peer, packet));
-        if let Some(route) = state.routes.get(&peer) {
-            route.arrival.notify_one();
-        }
-        let reader = state.reader.take();
-        drop(state);
-        if let Some(reader) = reader {
-            reader.wake();
-        }
+        deliver(state, peer, packet);
+    }
+}
+
+/// Passes a packet to the endpoint of the relayed connections.
+fn deliver(mut state: MutexGuard<'_, State>, peer: ShortId, packet: Bytes) {
+    if state.arrived.len() >= MAX_ARRIVED {
+        return;
+    }
+    state.arrived.push_back((peer, packet));
+    if let Some(route) = state.routes.get(&peer) {
+        route.arrival.notify_one();
+    }
+    let reader = state.reader.take();
+    drop(state);
+    if let Some(reader) = reader {
+        reader.wake();
     }
 }
 
@@ -352,7 +363,9 @@ impl AsyncUdpSocket for RelayedSocket {
     }
 
     fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
-        self.send(peer_at(transmit.destination), transmit.contents);
+        let peer = peer_at(transmit.destination);
+        self.send(peer, transmit.contents);
+        self.shortcuts.send(peer, transmit.contents);
         Ok(())
     }
 

@@ -21,6 +21,10 @@ use super::primitives::{take_array, take_be64, take_u8};
 /// Maximum size of a packet of a relayed connection, in bytes. It fits one datagram on paths with the MTU of Ethernet.
 pub(crate) const MAX_RELAYED_PACKET: u16 = 1400;
 
+/// Start of a UDP datagram with a packet of a relayed connection. It looks like a Version Negotiation packet of QUIC, which
+/// a node without shortcuts ignores.
+pub(crate) const SHORTCUT_PREFIX: &[u8] = &[0xc2, 0, 0, 0, 0];
+
 /// Which part of a packet a datagram contains.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Part {

@@ -93,7 +93,13 @@ impl Node {
                 self.fallback.without_path.insert(peer.clone());
                 self.search_if_needed(&peer, now);
             }
-            Input::Unresponsive { peer } if self.may_fall_back(&peer) => self.search(&peer, now),
+            Input::Unresponsive { peer } if self.may_fall_back(&peer) => {
+                // The last relay may have failed after the repair of the direct path.
+                if self.fallback.redials.contains(&peer) && !self.fallback.round_ends.contains(&peer) {
+                    self.redial(peer.clone(), now);
+                }
+                self.search(&peer, now);
+            }
             Input::NoPath { .. } | Input::Unresponsive { .. } => {}
             Input::Rejected { peer } => _ = self.fallback.without_path.remove(&peer),
             Input::FailureConfirmed { peer, relay } => {

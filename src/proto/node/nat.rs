@@ -149,7 +149,9 @@ impl Node {
             }
             Input::Observed { observer, address } => _ = self.punching.observe(&observer, address),
             Input::Frame { sender, source, frame } => self.on_nat_frame(sender, source, frame, now),
-            Input::PathFailed { peer } if self.nat.is_punched(&peer) => _ = self.call_back(&peer, now),
+            Input::PathFailed { peer } if self.nat.kind(&peer) != Some(PathKind::Detoured) => {
+                _ = self.call_back(&peer, now)
+            }
             Input::PathWorks { peer } if self.nat.kind(&peer) == Some(PathKind::Detoured) => {
                 self.nat.paths.remove(&peer);
                 self.membership.set_relayed(&peer, false);

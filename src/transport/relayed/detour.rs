@@ -187,7 +187,7 @@ impl Detours {
     }
 }
 
-/// The socket of a node, with the detours of its connections.
+/// The socket of a node, with the detours and shortcuts of its connections.
 #[derive(Debug)]
 pub(in crate::transport) struct DetourSocket {
     direct: Arc<dyn AsyncUdpSocket>,
@@ -200,7 +200,9 @@ impl DetourSocket {
         direct: Arc<dyn AsyncUdpSocket>,
         relayed: Arc<RelayedSocket>,
     ) -> io::Result<Arc<dyn AsyncUdpSocket>> {
-        Ok(Arc::new(Self { own: direct.local_addr()?, direct, relayed }))
+        let own = direct.local_addr()?;
+        relayed.shortcuts.socket.get_or_init(|| (Arc::downgrade(&direct), own));
+        Ok(Arc::new(Self { own, direct, relayed }))
     }
 
     fn has_paths(&self) -> bool {
@@ -234,6 +236,9 @@ impl AsyncUdpSocket for DetourSocket {
         meta: &mut [RecvMeta],
     ) -> Poll<io::Result<usize>> {
         let direct = self.direct.poll_recv(cx, bufs, meta);
+        if let Poll::Ready(Ok(count)) = direct {
+            self.relayed.receive_shortcuts(bufs, &meta[..count]);
+        }
         if !self.has_paths() {
             return direct;
         }

@@ -200,6 +200,35 @@ async fn session_survives_the_end_of_its_relay() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn session_survives_the_end_of_its_only_relay_just_after_the_repair() {
+    for (time, is_killed) in [(secs(6), true), (secs(8), false)] {
+        let world = world(37);
+        cut(&world, CUTS[0]);
+        let nodes = serve(world.cluster(3).await);
+        keep_calling(&nodes[1], &nodes[2], 1, time).await;
+        world.network.heal_all();
+        match is_killed {
+            true => world.network.kill(ip(1)),
+            false => nodes[0].shutdown().await,
+        }
+        keep_calling(&nodes[1], &nodes[2], 20_000, secs(20)).await;
+        assert_eq!(sessions_lost(&nodes[1..]), 2 * u64::from(is_killed), "only those with the relay");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn relay_is_used_at_an_address_that_it_does_not_advertise() {
+    let world = world(38);
+    let inside = SocketAddr::from(([192, 168, 1, 2], 4370));
+    let lan = world.network.nat(ip(1), Nat::hard().forward(4370, inside));
+    let servers = serve(start_cluster([2, 3].map(|host| world.builder_on(&lan.host([192, 168, 1, host]), "n"))).await);
+    lan.cut([192, 168, 1, 3].into(), ip(2));
+    let outside = world.builder("n", 2).join(format!("{}:4370", ip(1))).start().await.unwrap();
+    within(secs(5), outside.membership().wait_for_alive(3)).await.unwrap();
+    call(&outside, &servers[1], 1).await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn restarted_peer_is_reached() {
     for (seed, is_killed) in seeds(31..32).flat_map(|seed| [(seed, true), (seed, false)]) {
         let world = world(seed);
