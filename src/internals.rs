@@ -15,8 +15,8 @@ use crate::api::node::handle::Node;
 use crate::id::{MailboxId, NodeId};
 use crate::names::Group;
 use crate::proto::flow::{
-    Buffer, CreditPool, FlowReceiver, FlowSender, InboundLimits, MESSAGE_OVERHEAD, ReceivedMessages, SendRequest,
-    SendResult,
+    Buffer, CreditPool, FlowSender, InboundLimits, MESSAGE_OVERHEAD, ReceivedMessages, SendRequest, SendResult,
+    per_flow,
 };
 use crate::proto::registry::{NameChangeReason, NameOwner};
 use crate::proto::replication::ChangeCause;
@@ -81,7 +81,7 @@ pub fn split(flow: &Bytes, piece: usize) -> usize {
 /// Both ends of the flows of a session, without a connection between them.
 pub struct Flows {
     sender: FlowSender<()>,
-    receiver: FlowReceiver<()>,
+    receiver: per_flow::Receiver<()>,
     pool: CreditPool,
 }
 
@@ -97,7 +97,7 @@ impl Default for Flows {
         };
         Self {
             sender: FlowSender::new(limits.window, limits.max_flows, 1 << 20, 1 << 20),
-            receiver: FlowReceiver::new(0, limits),
+            receiver: per_flow::Receiver::new(0, limits),
             pool: CreditPool::new(1 << 30, 1 << 30),
         }
     }

@@ -469,7 +469,7 @@ impl Session {
         // Under the lock that deliveries hold, so no delivery is in progress.
         let mut inbox = lock(&self.inbox);
         let downs = inbox.end();
-        let mailboxes: Vec<u64> = inbox.flows.mailboxes().collect();
+        let mailboxes = inbox.flows.mailboxes();
         let mut pool = lock(&self.budgets.credit);
         inbox.flows.end(&mut pool);
         let change = PoolChange::of(&mut pool);

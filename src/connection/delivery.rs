@@ -131,10 +131,12 @@ impl<'a> DeliveryPass<'a> {
         if size > self.shared.config.max_message_size {
             return Err(CloseCode::FRAME_TOO_LARGE);
         }
-        let credit = self.inbox.flows.start_broadcast(size as u64);
+        let credit = self.inbox.flows.shared().map(|flows| flows.start_broadcast(size as u64)).transpose();
         let credit = credit.map_err(|violation| self.session.messages().on_flow_violation(violation))?;
         let result = self.recipients(frame, batch_len, size, credit.as_ref());
-        self.inbox.flows.end_broadcast(credit);
+        if let Some((flows, credit)) = self.inbox.flows.shared().zip(credit) {
+            flows.end_broadcast(credit);
+        }
         result
     }
 
@@ -160,7 +162,8 @@ impl<'a> DeliveryPass<'a> {
             }
         }
         self.inbox.broadcasts += messages * to.len() as u64;
-        if id != BroadcastHeader::NO_ACK || !self.inbox.flows.shares_credit() {
+        // A peer without shared credit expects an ack for each frame.
+        if id != BroadcastHeader::NO_ACK || credit.is_none() {
             self.delivered.push((id, closed));
         }
         Ok(())
@@ -214,7 +217,9 @@ impl<'a> DeliveryPass<'a> {
             if inbox.flows.reject(mailbox) {
                 self.closes.push(mailbox);
             }
-            inbox.flows.discard(messages, cost, body).map_err(violated)?;
+            if let Some(flows) = inbox.flows.shared() {
+                flows.discard(messages, cost, body).map_err(violated)?;
+            }
             return Ok(false);
         }
         let arrived = flow::ReceivedMessages { mailbox, number, messages, cost, body, item: batch };

@@ -18,22 +18,14 @@
 //! and stops at the capacity of the mailbox or at the window of the flow, whichever is larger. Neither reserves memory, so
 //! an idle flow costs nothing, and the receiver checks only the highest limit of the account.
 //!
-//! # Credit per flow
-//!
-//! With a peer before version 0.1.3, each flow has a limit, which the receiver raises as its mailbox is read.
-//! A flow starts with a small window, which is always available, so a mailbox that is not read costs little memory. A
-//! sender that needs more credit sends `BLOCKED`. If the mailbox is read promptly in the meantime, the window was too
-//! small for the path, and it is doubled. A large window is halved while its mailbox stays behind the sender.
-//!
-//! Windows grow out of two budgets, one of the session and one of the node ([`CreditPool`]). Once half of a budget is in
-//! use, no flow gets more than an eighth of the free part, as in the dynamic thresholds of [Choudhury and Hahne 1998],
-//! and senders are asked to return idle credit. A message that is larger than the window of its flow uses a separate
-//! budget, and waits until that has room.
+//! Peers before version 0.1.3 have [credit per flow](per_flow) instead. Both kinds draw on one [`CreditPool`].
 //!
 //! [RFC 9000, section 4]: https://www.rfc-editor.org/rfc/rfc9000#section-4
-//! [Choudhury and Hahne 1998]: https://doi.org/10.1109/90.664262
 
 mod buffer;
+mod inbound;
+pub(crate) mod per_flow;
+mod pool;
 pub(crate) mod receiver;
 pub(crate) mod sender;
 #[cfg(test)]
@@ -42,9 +34,10 @@ mod tests;
 use std::collections::{HashSet, VecDeque};
 
 pub(crate) use self::buffer::{Buffer, SizeClass};
-pub(crate) use self::receiver::{
-    BodyCredit, CreditPool, FlowReceiver, InboundLimits, NoticeRequest, ReceivedMessages, SharedOutputs,
-};
+pub(crate) use self::inbound::{BodyCredit, InboundLimits, ReceivedMessages};
+pub(crate) use self::per_flow::{CreditLimit, CreditScarcity, Fullness};
+pub(crate) use self::pool::CreditPool;
+pub(crate) use self::receiver::{FlowReceiver, NoticeRequest, Settled, SharedOutputs, SharedReceiver};
 pub(crate) use self::sender::{
     AcceptedSend, Backlog, BlockedSendId, FlowSender, Output, SendRequest, SendResult, SharedBody,
 };
@@ -107,29 +100,6 @@ impl BroadcastCounts {
     fn take(&mut self, mailbox: u64) -> u64 {
         self.0.remove(&mailbox).unwrap_or(0)
     }
-}
-
-/// A new limit of a flow, to be sent to the peer.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct CreditLimit {
-    pub(crate) mailbox: u64,
-    /// Sequence number of the flow's last request that was received.
-    pub(crate) seq: u64,
-    pub(crate) limit: u64,
-}
-
-/// Whether the peer's credit budgets are exhausted. The report with the greatest `seq` applies.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct CreditScarcity {
-    pub(crate) seq: u64,
-    pub(crate) on: bool,
-}
-
-/// Whether a mailbox fails to keep up with a sender that lacks credit. The report with the greatest `seq` applies.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Fullness {
-    pub(crate) seq: u64,
-    pub(crate) on: bool,
 }
 
 /// A violation of flow control by the peer, which ends the session.

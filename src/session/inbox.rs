@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crate::config::{Config, FlowControlConfig};
-use crate::proto::flow::{FlowReceiver, InboundLimits};
+use crate::proto::flow::{FlowReceiver, InboundLimits, SharedReceiver, per_flow};
 use crate::proto::monitor::{DownReason, MonitorId};
 use crate::proto::sessions::SessionId;
 use crate::session::batch::MessageBatch;
@@ -71,10 +71,11 @@ impl Inbox {
             max_windows: max_windows as u64,
             max_large: max_large as u64,
         };
-        let mut flows = FlowReceiver::new(id.0, limits);
-        if shares_credit {
-            flows.share_credit(mailbox_limits(config));
-        }
+        let flows = if shares_credit {
+            FlowReceiver::Shared(SharedReceiver::new(id.0, limits, mailbox_limits(config)))
+        } else {
+            FlowReceiver::PerFlow(Box::new(per_flow::Receiver::new(id.0, limits)))
+        };
         Self {
             flows,
             broadcasts: 0,

@@ -1,11 +1,15 @@
 //! Messages of one session, in both directions.
 
+mod per_flow;
+
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 
 use crate::event_log::target;
-use crate::proto::flow::{BlockedSendId, CreditLimit, CreditPool, FlowReceiver, SharedOutputs, Violation};
+use crate::proto::flow::{
+    BlockedSendId, CreditLimit, CreditPool, FlowReceiver, Settled, SharedOutputs, SharedReceiver, Violation,
+};
 use crate::session::Session;
 use crate::session::batch::MessageBatch;
 use crate::session::blocked::{BlockedSend, SendOutcome, SendRejection};
@@ -67,28 +71,20 @@ impl Messages<'_> {
         if !was_watching && inbox.flows.watched() > 0 {
             self.0.watching.notify_waiters();
         }
-        let mut reports = inbox.flows.take_fullness_reports();
-        if !self.0.capabilities.has(Capability::FlowReports) {
-            reports.clear();
-        }
-        let scarcity = inbox.flows.take_scarcity_report(&mut pool);
-        let reclaims = inbox.flows.take_reclaim_request();
-        let shared = inbox.flows.settle(&mut pool);
+        let settled = inbox.flows.settle(&mut pool);
         let change = PoolChange::of(&mut pool);
         drop(pool);
         drop(inbox);
-        if !limits.is_empty() || scarcity.is_some() || reclaims || !reports.is_empty() {
-            self.push_control(|control| {
-                control.add_credit(&limits);
-                control.add_scarcity(scarcity);
-                control.add_fullness(&reports);
-                if reclaims {
-                    control.reclaim_idle_credit();
-                }
-            });
+        match settled {
+            Settled::Shared(outputs) => self.apply_shared(outputs),
+            Settled::PerFlow(reports) => self.apply_per_flow(&limits, reports),
         }
-        self.apply_shared(shared);
         (result, change)
+    }
+
+    /// Like [`with_flows`](Self::with_flows), for a session with shared credit.
+    fn with_shared<R>(self, change: impl FnOnce(&mut SharedReceiver<MessageBatch>, &CreditPool) -> R) -> Option<R> {
+        self.with_flows(|flows, pool, _| flows.shared().map(|flows| change(flows, pool)))?
     }
 
     fn apply_shared(self, SharedOutputs { grants, reports, notices }: SharedOutputs) {
@@ -189,7 +185,12 @@ impl Messages<'_> {
 
     /// Gives credit to blocked flows after a change of the node's pool.
     pub(crate) fn pool_changed(self) -> PoolChange {
-        self.change_flows(lock(&self.0.inbox), |flows, pool, limits| flows.grant_blocked(pool, limits)).1
+        let ((), change) = self.change_flows(lock(&self.0.inbox), |flows, pool, limits| {
+            if let Some(flows) = flows.per_flow() {
+                flows.grant_blocked(pool, limits);
+            }
+        });
+        change
     }
 
     // Used by connections.
@@ -245,7 +246,7 @@ impl Messages<'_> {
             // flow is closed.
             if !is_open(flows) {
                 // After many closes, the sender may have forgotten the first report.
-                return Ok(flows.reject(mailbox) || flows.shares_credit());
+                return Ok(flows.reject(mailbox) || flows.shared().is_some());
             }
             flows.on_blocked(mailbox, seq, sent, limit, pool, limits).map(|()| false)
         });
@@ -254,24 +255,6 @@ impl Messages<'_> {
             Some(Ok(true)) => self.refuse_mailboxes(&[mailbox]),
             Some(Err(violation)) => Err(self.on_flow_violation(violation)),
         }
-    }
-
-    /// Handles the request of a sender that has accepted messages without credit. `is_open` returns whether the
-    /// mailbox exists.
-    pub(crate) fn on_promised(
-        self,
-        mailbox: u64,
-        limit: u64,
-        is_closing: bool,
-        is_open: impl FnOnce(&FlowReceiver<MessageBatch>) -> bool,
-    ) -> Result<(), CloseCode> {
-        let is_refused = self.with_flows(|flows, pool, limits| {
-            if is_open(flows) {
-                limits.extend(flows.on_promised(mailbox, limit, is_closing, pool));
-            }
-            is_closing && limits.is_empty()
-        });
-        if is_refused == Some(true) { self.refuse_mailboxes(&[mailbox]) } else { Ok(()) }
     }
 
     /// Waits until mailboxes need [`check_mailboxes`](Self::check_mailboxes), and returns their number.
@@ -288,9 +271,9 @@ impl Messages<'_> {
     }
 
     /// Applies the consequences of a delivery. `was_watching` is the state before it.
-    pub(crate) fn after_delivery(self, inbox: MutexGuard<'_, Inbox>, was_watching: bool) {
+    pub(crate) fn after_delivery(self, mut inbox: MutexGuard<'_, Inbox>, was_watching: bool) {
         let starts_watching = !was_watching && inbox.flows.watched() > 0;
-        let is_unsettled = inbox.flows.is_unsettled();
+        let is_unsettled = inbox.flows.shared().is_some_and(|flows| flows.is_unsettled());
         drop(inbox);
         if starts_watching {
             self.0.watching.notify_waiters();
@@ -300,44 +283,34 @@ impl Messages<'_> {
         }
     }
 
-    /// See [`FlowReceiver::check_readers`]. Also tells the peer how many broadcasts have arrived.
+    /// See [`SharedReceiver::check_readers`]. Also tells the peer how many broadcasts have arrived.
     pub(crate) fn check_readers(self, flows: usize, reads: impl Fn(u64) -> u64) {
         let mut inbox = lock(&self.0.inbox);
-        inbox.flows.check_readers(flows, reads);
+        let Some(receiver) = inbox.flows.shared() else { return };
+        receiver.check_readers(flows, reads);
         // Messages that wait for an earlier one would end with the session.
         let total = if inbox.flows.has_early_messages() { inbox.reported } else { inbox.broadcasts };
         let is_news = std::mem::replace(&mut inbox.reported, total) != total;
         drop(inbox);
-        self.with_flows(|flows, pool, _| flows.reassure(pool));
+        self.with_shared(|flows, pool| flows.reassure(pool));
         if is_news {
             self.push_control(|control| control.broadcasts_received = control.broadcasts_received.max(Some(total)));
         }
     }
 
-    /// See [`FlowReceiver::on_reader`].
+    /// See [`SharedReceiver::on_reader`].
     pub(crate) fn on_reader(self, mailbox: u64, is_waiting: bool) {
-        self.with_flows(|flows, _, _| flows.on_reader(mailbox, is_waiting));
+        self.with_shared(|flows, _| flows.on_reader(mailbox, is_waiting));
     }
 
     pub(crate) fn on_demand(self, demand: CreditDemand) -> Result<(), CloseCode> {
-        let result = self.with_flows(|flows, _, _| flows.on_demand(demand));
+        let result = self.with_shared(|flows, _| flows.on_demand(demand));
         result.unwrap_or(Ok(())).map_err(|violation| self.on_flow_violation(violation))
     }
 
     pub(crate) fn on_shared_credit_returned(self, total: u64) -> Result<(), CloseCode> {
-        let result = self.with_flows(|flows, _, _| flows.on_shared_credit_returned(total));
+        let result = self.with_shared(|flows, _| flows.on_shared_credit_returned(total));
         result.unwrap_or(Ok(())).map_err(|violation| self.on_flow_violation(violation))
-    }
-
-    /// See [`FlowReceiver::check_mailboxes`].
-    pub(crate) fn check_mailboxes(self, is_awaited: impl Fn(u64) -> bool) {
-        self.with_flows(|flows, pool, limits| flows.check_mailboxes(is_awaited, pool, limits));
-    }
-
-    pub(crate) fn on_credit_returned(self, mailbox: u64, seq: u64, limit: u64) -> Result<(), CloseCode> {
-        let returned =
-            self.with_flows(|flows, pool, limits| flows.on_credit_returned(mailbox, seq, limit, pool, limits));
-        returned.unwrap_or(Ok(())).map_err(|violation| self.on_flow_violation(violation))
     }
 
     pub(crate) fn on_flow_violation(self, violation: Violation) -> CloseCode {

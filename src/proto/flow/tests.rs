@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use proptest::prelude::*;
 
 use super::*;
-use crate::proto::flow::receiver::CreditPool;
 use crate::test_env::seeds;
 
 const LIMITS: InboundLimits = InboundLimits {
@@ -260,7 +259,7 @@ fn credit_of_idle_flows_is_returned_on_request() {
 
 /// The receiving side under test, with a pool that is never exhausted.
 struct Receiver {
-    flows: FlowReceiver<usize>,
+    flows: per_flow::Receiver<usize>,
     pool: CreditPool,
     grants: Vec<CreditLimit>,
     ready: Vec<usize>,
@@ -269,7 +268,7 @@ struct Receiver {
 impl Receiver {
     fn new(limits: InboundLimits) -> Self {
         let pool = CreditPool::new(1 << 40, 1 << 40);
-        Self { flows: FlowReceiver::new(1, limits), pool, grants: Vec::new(), ready: Vec::new() }
+        Self { flows: per_flow::Receiver::new(1, limits), pool, grants: Vec::new(), ready: Vec::new() }
     }
 
     fn receive(&mut self, mailbox: u64, number: u64, body: usize) -> Result<(), Violation> {
@@ -317,7 +316,7 @@ fn invalid_frames_are_violations() {
     assert_eq!(receiver.receive(2, 0, fits + 1), Err(Violation::CreditExceeded));
     assert_eq!(receiver.receive(3, 5, 1), Ok(()));
     assert_eq!(receiver.receive(3, 5, 1), Err(Violation::Duplicate));
-    assert_eq!(receiver.flows.finish(), Err(Violation::Gap));
+    assert_eq!(receiver.flows.inbound.finish(), Err(Violation::Gap));
     let too_large = LIMITS.window + LIMITS.max_message + MESSAGE_OVERHEAD + 1;
     assert_eq!(receiver.request_credit(1, 1, too_large), Err(Violation::TooLarge));
     for mailbox in 10..10 + (LIMITS.max_flows as u64 - 3) {
@@ -338,7 +337,7 @@ fn message_runs_are_received_once_and_in_order() {
     assert!(receiver.ready.is_empty());
     assert_eq!(receiver.receive_batch(1, 0, 2, 2), Ok(()));
     assert_eq!(receiver.ready, [2, 1]);
-    assert_eq!(receiver.flows.delivered(), 4);
+    assert_eq!(receiver.flows.inbound.totals.delivered, 4);
     assert_eq!(receiver.receive_batch(1, 3, 2, 1), Err(Violation::Duplicate));
     assert_eq!(receiver.receive_batch(1, 4, 1, 3), Ok(()));
     assert_eq!(receiver.ready, [2, 1, 3]);
@@ -503,7 +502,7 @@ fn session_that_lacks_credit_reclaims_it_from_other_sessions() {
     idle.transfer(1, 10);
     assert_eq!(idle.flows.take_scarcity_report(&mut idle.pool), None);
     assert!(idle.pool.take_sessions_to_report().is_empty() && !idle.flows.take_reclaim_request());
-    let mut busy = Receiver { flows: FlowReceiver::new(2, WIDE), pool: idle.pool, ..Receiver::new(WIDE) };
+    let mut busy = Receiver { flows: per_flow::Receiver::new(2, WIDE), pool: idle.pool, ..Receiver::new(WIDE) };
     assert!(busy.transfer(1, 10) < WIDE.max_window / 4);
     assert_eq!(busy.pool.take_sessions_to_report(), [1].into());
     assert_eq!(idle.flows.take_scarcity_report(&mut busy.pool), None);
@@ -584,7 +583,7 @@ fn understated_sent_bytes_gain_no_extra_credit() {
 fn credit_pool_is_shared_between_sessions() {
     let limits = InboundLimits { window: 0, max_windows: 0, ..LIMITS };
     let mut pool = CreditPool::new(0, LIMITS.max_message);
-    let (mut one, mut two) = (FlowReceiver::<()>::new(1, limits), FlowReceiver::<()>::new(2, limits));
+    let (mut one, mut two) = (per_flow::Receiver::<()>::new(1, limits), per_flow::Receiver::<()>::new(2, limits));
     let large = LIMITS.max_message + MESSAGE_OVERHEAD;
     let mut grants = Vec::new();
     assert_eq!(one.on_blocked(7, 1, 0, large, &mut pool, &mut grants), Ok(()));
@@ -598,7 +597,7 @@ fn credit_pool_is_shared_between_sessions() {
         "the peer with credit is notified"
     );
     assert_eq!(
-        FlowReceiver::<()>::new(3, limits).take_scarcity_report(&mut pool),
+        per_flow::Receiver::<()>::new(3, limits).take_scarcity_report(&mut pool),
         None,
         "a peer without credit is not notified"
     );
@@ -631,7 +630,7 @@ fn flow_with_partial_credit_does_not_wait_behind_flow_without_credit() {
 fn session_with_partial_credit_is_unblocked_while_pool_is_exceeded() {
     let limits = InboundLimits { window: 0, max_windows: 0, ..LIMITS };
     let (mut pool, mut grants) = (CreditPool::new(0, 6000), Vec::new());
-    let mut sessions = [0, 1, 2].map(|session| FlowReceiver::<()>::new(session, limits));
+    let mut sessions = [0, 1, 2].map(|session| per_flow::Receiver::<()>::new(session, limits));
     for (session, seq, limit) in [(0, 1, 3000), (1, 1, 3000), (2, 1, 4000), (0, 2, 5000)] {
         sessions[session].on_blocked(7, seq, 0, limit, &mut pool, &mut grants).unwrap();
     }
@@ -681,7 +680,7 @@ const STREAMS: usize = 5;
 /// One session with its streams.
 struct Pair {
     sender: FlowSender<(u64, u64)>,
-    receiver: FlowReceiver<(u64, u64)>,
+    receiver: per_flow::Receiver<(u64, u64)>,
     streams: Vec<VecDeque<Frame>>,
     connection: usize,
     bodies: BTreeMap<u64, usize>,
@@ -743,7 +742,10 @@ impl World {
     fn end(&mut self, session: usize) {
         let pair = &mut self.pairs[session];
         pair.receiver.end(&mut self.pool);
-        *pair = Pair { receiver: std::mem::replace(&mut pair.receiver, FlowReceiver::new(0, LIMITS)), ..Pair::new(0) };
+        *pair = Pair {
+            receiver: std::mem::replace(&mut pair.receiver, per_flow::Receiver::new(0, LIMITS)),
+            ..Pair::new(0)
+        };
         self.grant_released_credit();
     }
 
@@ -762,7 +764,7 @@ impl World {
         for pair in &self.pairs[sessions] {
             assert!(pair.streams.iter().all(VecDeque::is_empty));
             assert!(pair.waiting.is_empty(), "{:?} are still blocked", pair.waiting);
-            assert_eq!(pair.receiver.finish(), Ok(()));
+            assert_eq!(pair.receiver.inbound.finish(), Ok(()));
             for (mailbox, ids) in &pair.accepted {
                 if !pair.closed_mailboxes.contains(mailbox) {
                     assert_eq!(&pair.delivered[mailbox], ids);
@@ -776,7 +778,7 @@ impl Pair {
     fn new(session: u64) -> Self {
         Self {
             sender: FlowSender::new(LIMITS.window, LIMITS.max_flows, 4000, 6000),
-            receiver: FlowReceiver::new(session, LIMITS),
+            receiver: per_flow::Receiver::new(session, LIMITS),
             streams: (0..2 * STREAMS).map(|_| VecDeque::new()).collect(),
             connection: 0,
             bodies: BTreeMap::new(),
@@ -790,7 +792,7 @@ impl Pair {
     }
 
     fn unread_bytes(&self) -> u64 {
-        self.receiver.unread_bytes()
+        self.receiver.inbound.unread_bytes()
     }
 
     fn send(&mut self, stream: usize, frame: Frame) {
@@ -904,7 +906,7 @@ impl Pair {
             Frame::ReclaimIdleCredit => self.sender.reclaim_idle_credit(out),
             Frame::Closed(mailbox) => self.sender.on_mailbox_closed(mailbox, out),
             Frame::Control(Output::RequestCredit { mailbox, .. }) if self.closed_mailboxes.contains(&mailbox) => {
-                if receiver.reject(mailbox) {
+                if receiver.inbound.reject(mailbox) {
                     self.send(4, Frame::Closed(mailbox));
                 }
             }
@@ -918,7 +920,7 @@ impl Pair {
             Frame::Message(message, body) => {
                 self.sender.written(body as u64 + MESSAGE_OVERHEAD, message.buffer, out);
                 if self.closed_mailboxes.contains(&message.mailbox) {
-                    if receiver.reject(message.mailbox) {
+                    if receiver.inbound.reject(message.mailbox) {
                         self.send(4, Frame::Closed(message.mailbox));
                     }
                     return;
@@ -990,7 +992,7 @@ impl Number {
 
 /// The receiving side of a session with such a peer.
 struct Victim {
-    flows: FlowReceiver<(u64, u64)>,
+    flows: per_flow::Receiver<(u64, u64)>,
     next: BTreeMap<u64, u64>,
     limits: BTreeMap<u64, u64>,
     queues: BTreeMap<u64, VecDeque<u64>>,
@@ -1000,7 +1002,7 @@ struct Victim {
 impl Victim {
     fn new(session: u64) -> Self {
         Self {
-            flows: FlowReceiver::new(session, LIMITS),
+            flows: per_flow::Receiver::new(session, LIMITS),
             next: BTreeMap::new(),
             limits: BTreeMap::new(),
             queues: BTreeMap::new(),
@@ -1015,7 +1017,7 @@ impl Victim {
             Action::Receive { mailbox, .. } | Action::RequestCredit { mailbox, .. }
                 if self.closed_mailboxes.contains(&mailbox) =>
             {
-                self.flows.reject(mailbox);
+                self.flows.inbound.reject(mailbox);
             }
             Action::Receive { mailbox, number, body } => {
                 let next = self.next.entry(mailbox).or_default();
@@ -1199,7 +1201,7 @@ fn promised_messages_get_an_eighth_of_the_budget_or_all_of_it_at_the_close() {
     let all = LIMITS.max_large + LIMITS.max_message + MESSAGE_OVERHEAD;
     for (is_closing, most) in [(false, LIMITS.max_large / 8), (true, all)] {
         let mut pool = CreditPool::new(1 << 30, 1 << 30);
-        let mut flows = FlowReceiver::<()>::new(0, LIMITS);
+        let mut flows = per_flow::Receiver::<()>::new(0, LIMITS);
         let mut ask = |more| flows.on_promised(1, LIMITS.window + more, is_closing, &mut pool).is_some();
         assert_eq!([1 << 61, most + 1, most].map(&mut ask), [false, false, true]);
         flows.end(&mut pool);

@@ -3,8 +3,8 @@
 //! The limit of a tier is the sum of the released credit, the free credit, and the memory that the session holds in this
 //! tier and the lower ones. Released credit reduces the memory of the highest tier first, so no limit ever falls.
 
-use super::InboundLimits;
-use super::pool::{CreditBudget, CreditPool};
+use crate::proto::flow::inbound::InboundLimits;
+use crate::proto::flow::pool::{CreditBudget, CreditPool};
 use crate::proto::flow::{MESSAGE_OVERHEAD, Violation, free_credit};
 use crate::wire::credit::{CreditDemand, CreditGrant, MailboxLimits, Tier};
 

@@ -29,10 +29,8 @@ fn pool() -> CreditPool {
     CreditPool::new(BUDGET, BUDGET).with_space_for(MAX_COST)
 }
 
-fn receiver(session: u64) -> FlowReceiver<Letter> {
-    let mut receiver = FlowReceiver::new(session, LIMITS);
-    receiver.share_credit(CAPACITY);
-    receiver
+fn receiver(session: u64) -> SharedReceiver<Letter> {
+    SharedReceiver::new(session, LIMITS, CAPACITY)
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -69,7 +67,7 @@ struct Mailbox {
 
 struct Session {
     sender: FlowSender<Letter>,
-    receiver: FlowReceiver<Letter>,
+    receiver: SharedReceiver<Letter>,
     outputs: Vec<Output<Letter>>,
     frames: Vec<Frame>,
     mailboxes: Vec<Mailbox>,
@@ -132,11 +130,11 @@ impl Session {
         }
     }
 
-    fn receive(&mut self, frame: Frame, pool: &mut CreditPool) {
+    fn receive(&mut self, frame: Frame) {
         let receiver = &mut self.receiver;
         match frame {
             Frame::Data(item, to) => {
-                let body = if item.is_broadcast { receiver.start_broadcast(item.size as u64).unwrap() } else { None };
+                let body = item.is_broadcast.then(|| receiver.start_broadcast(item.size as u64).unwrap());
                 for (mailbox, number) in to {
                     let mut ready = Vec::new();
                     let batch =
@@ -144,11 +142,11 @@ impl Session {
                     receiver.receive(batch, &mut ready).unwrap();
                     self.mailboxes[mailbox as usize].unread.extend(ready);
                 }
-                receiver.end_broadcast(body);
+                if let Some(body) = body {
+                    receiver.end_broadcast(body);
+                }
             }
-            Frame::Blocked { mailbox, sent, limit } => {
-                receiver.on_blocked(mailbox, 0, sent, limit, pool, &mut Vec::new()).unwrap()
-            }
+            Frame::Blocked { mailbox, sent, limit } => receiver.on_blocked(mailbox, sent, limit).unwrap(),
             Frame::Demand(demand) => receiver.on_demand(demand).unwrap(),
             Frame::Returned(total) => receiver.on_shared_credit_returned(total).unwrap(),
             Frame::Grant(grant) => self.sender.on_grant(grant, Instant::now(), &mut self.outputs),
@@ -156,7 +154,7 @@ impl Session {
         }
     }
 
-    fn read(&mut self, serial: u64, pool: &mut CreditPool) {
+    fn read(&mut self, serial: u64) {
         let mailbox = &mut self.mailboxes[serial as usize];
         let letter = mailbox.unread.pop_front();
         if std::mem::take(&mut mailbox.owes_notice) {
@@ -165,7 +163,7 @@ impl Session {
         if let Some(letter) = letter {
             assert_eq!(mailbox.expected.pop_front(), Some(letter));
             mailbox.reads += 1;
-            self.receiver.read(serial, 1, letter.cost(), pool, &mut Vec::new());
+            self.receiver.read(serial, 1, letter.cost());
         }
     }
 
@@ -194,9 +192,9 @@ impl Node {
             1..10 => session.receiver.check_readers(usize::MAX, |serial| session.mailboxes[serial as usize].reads),
             10..350 if !session.frames.is_empty() => {
                 let frame = session.frames.swap_remove(rng.usize(..session.frames.len()));
-                session.receive(frame, pool);
+                session.receive(frame);
             }
-            _ => session.read(rng.u64(..readers), pool),
+            _ => session.read(rng.u64(..readers)),
         }
         session.settle(pool);
         while let Some(admitted) = { pool.admitted_sessions().next() } {
@@ -289,10 +287,10 @@ fn unread_messages_count_after_the_end_of_their_session() {
     }
     receiver.end(&mut pool);
     assert_eq!(pool.used(), 4000);
-    receiver.read(1, 1, 2000, &mut pool, &mut Vec::new());
+    receiver.read(1, 1, 2000);
     receiver.settle(&mut pool);
     assert_eq!(pool.used(), 2000);
-    receiver.close(2, &mut pool, &mut Vec::new());
+    receiver.close(2);
     receiver.settle(&mut pool);
     assert_eq!(pool.used(), 0);
 }

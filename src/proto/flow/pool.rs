@@ -12,8 +12,8 @@ const AWAITED_DIVISOR: u64 = 4;
 
 /// Credit that is shared by several flows or sessions, in bytes.
 #[derive(Clone, Copy, Debug)]
-pub(in crate::proto::flow) struct CreditBudget {
-    pub(in crate::proto::flow) used: u64,
+pub(super) struct CreditBudget {
+    pub(super) used: u64,
     pub(super) max: u64,
 }
 
@@ -39,7 +39,7 @@ impl CreditBudget {
 /// Credit that all sessions of a node share beyond the initial windows.
 #[derive(Debug)]
 pub(crate) struct CreditPool {
-    pub(in crate::proto::flow) windows: CreditBudget,
+    pub(super) windows: CreditBudget,
     pub(super) large_message_credit: CreditBudget,
     awaited: CreditBudget,
     /// Number of sessions with credit from that budget whose message is still on its way.

@@ -3,27 +3,23 @@
 //! A sender cannot tell a window that has not grown yet from a mailbox that is not read. It therefore keeps the messages
 //! of operations that do not wait, until the receiver grants credit or reports the mailbox as full.
 
-use super::{CreditPool, FlowReceiver, ReceiveFlow, SHARE_DIVISOR};
-use crate::proto::flow::{CreditLimit, Fullness, MESSAGE_OVERHEAD};
+use super::{Credit, Receiver};
+use crate::proto::flow::MESSAGE_OVERHEAD;
+use crate::proto::flow::inbound::ReceiveFlow;
+use crate::proto::flow::per_flow::{CreditLimit, Fullness};
+use crate::proto::flow::pool::{CreditPool, SHARE_DIVISOR};
 
-impl<T> ReceiveFlow<T> {
+impl<T> ReceiveFlow<T, Credit> {
     /// Returns whether only the budget for large messages keeps the sender from its credit.
     fn lacks_budget(&self) -> bool {
-        self.requested_limit > self.limit && self.consumed >= self.sent.max(self.received)
+        self.state.requested_limit > self.state.limit && self.consumed >= self.sent.max(self.received)
     }
 }
 
-impl<T> FlowReceiver<T> {
-    /// Returns the number of mailboxes that need [`check_mailboxes`](Self::check_mailboxes), or with shared credit
-    /// [`check_readers`](Self::check_readers).
+impl<T> Receiver<T> {
+    /// Returns the number of mailboxes that need [`check_mailboxes`](Self::check_mailboxes).
     pub(crate) fn watched(&self) -> usize {
-        self.shared
-            .as_ref()
-            .map_or(self.watched.len(), |shared| shared.watched.len().max(shared.account.is_starved().into()))
-    }
-
-    pub(crate) fn take_fullness_reports(&mut self) -> Vec<(u64, Fullness)> {
-        std::mem::take(&mut self.fullness_reports)
+        self.watched.len()
     }
 
     /// Reports the watched mailboxes as full that have left a message unread since the last call. `is_awaited` returns
@@ -35,19 +31,19 @@ impl<T> FlowReceiver<T> {
         grants: &mut Vec<CreditLimit>,
     ) {
         for mailbox in std::mem::take(&mut self.watched) {
-            let Some(flow) = self.flows.get_mut(&mailbox) else { continue };
-            flow.is_awaited = is_awaited(mailbox);
-            let is_behind = flow.consumed < flow.checked_at && !flow.is_awaited;
-            flow.checked_at = flow.received;
+            let Some(flow) = self.inbound.flows.get_mut(&mailbox) else { continue };
+            flow.state.is_awaited = is_awaited(mailbox);
+            let is_behind = flow.consumed < flow.state.checked_at && !flow.state.is_awaited;
+            flow.state.checked_at = flow.received;
             if flow.lacks_budget() && self.may_borrow(mailbox, pool) {
                 grants.extend(self.grant_credit(mailbox, pool));
             }
-            let flow = &self.flows[&mailbox];
+            let flow = &self.inbound.flows[&mailbox];
             let is_read = flow.consumed == flow.received;
-            if !is_behind && (!is_read || flow.requested_limit > flow.limit) {
+            if !is_behind && (!is_read || flow.state.requested_limit > flow.state.limit) {
                 self.watched.insert(mailbox);
             }
-            let is_full = is_behind || flow.lacks_budget() && !flow.is_awaited;
+            let is_full = is_behind || flow.lacks_budget() && !flow.state.is_awaited;
             if is_full || is_read {
                 self.report_fullness(mailbox, is_full);
             }
@@ -57,7 +53,7 @@ impl<T> FlowReceiver<T> {
     /// Returns whether a flow may exceed the budgets for large messages. Unread mailboxes must not block one
     /// whose reader waits, and that one returns the credit when its message arrives.
     pub(super) fn may_borrow(&self, mailbox: u64, pool: &CreditPool) -> bool {
-        let is_awaited = self.flows.get(&mailbox).is_some_and(|flow| flow.is_awaited);
+        let is_awaited = self.inbound.flows.get(&mailbox).is_some_and(|flow| flow.state.is_awaited);
         let pool = &pool.large_message_credit;
         // Unread mailboxes can exceed each budget by one message.
         let excess = self.limits.max_message + MESSAGE_OVERHEAD;
@@ -67,9 +63,9 @@ impl<T> FlowReceiver<T> {
     }
 
     pub(super) fn report_fullness(&mut self, mailbox: u64, on: bool) {
-        if let Some(flow) = self.flows.get_mut(&mailbox).filter(|flow| flow.fullness.on != on) {
-            flow.fullness = Fullness { seq: flow.fullness.seq + 1, on };
-            self.fullness_reports.push((mailbox, flow.fullness));
+        if let Some(flow) = self.inbound.flows.get_mut(&mailbox).filter(|flow| flow.state.fullness.on != on) {
+            flow.state.fullness = Fullness { seq: flow.state.fullness.seq + 1, on };
+            self.fullness_reports.push((mailbox, flow.state.fullness));
         }
     }
 
@@ -82,21 +78,18 @@ impl<T> FlowReceiver<T> {
         is_closing: bool,
         pool: &mut CreditPool,
     ) -> Option<CreditLimit> {
-        if self.opens_flow(mailbox) {
-            self.flows.insert(mailbox, ReceiveFlow::new(self.limits.window));
-        }
-        let flow = self.flows.get_mut(&mailbox)?;
-        let more = limit.saturating_sub(flow.limit);
+        let (flow, _) = self.inbound.open(mailbox, &self.limits, || Credit::new(self.limits.window)).ok()?;
+        let more = limit.saturating_sub(flow.state.limit);
         let excess = self.limits.max_message + MESSAGE_OVERHEAD;
         let allowed = |max: u64| if is_closing { max.saturating_add(excess) } else { max / SHARE_DIVISOR };
         let budgets = [self.large_message_credit, pool.large_message_credit];
         if more > 0 && budgets.iter().any(|budget| budget.used + more > allowed(budget.max)) {
             return None;
         }
-        flow.limit += more;
-        let grant = CreditLimit { mailbox, seq: flow.seq, limit: flow.limit };
-        let window_credit = flow.window_credit;
-        let large_credit = flow.large_message_credit + more;
+        flow.state.limit += more;
+        let grant = CreditLimit { mailbox, seq: flow.state.seq, limit: flow.state.limit };
+        let window_credit = flow.state.window_credit;
+        let large_credit = flow.state.large_message_credit + more;
         self.reserve_credit(mailbox, window_credit, large_credit, pool);
         Some(grant)
     }
