@@ -14,7 +14,7 @@ use std::time::Instant;
 use bytes::Bytes;
 use tokio::sync::oneshot;
 
-use self::broadcast::{BlockedBroadcast, Broadcasts};
+use self::broadcast::{BlockedBroadcast, Broadcasts, Framing};
 use self::directory::DirectoryBuffer;
 use self::held::{Charge, HeldMemory};
 use self::skips::Leftover;
@@ -187,6 +187,7 @@ pub(crate) struct Outbox {
     pub(crate) skipped: u64,
     /// End of the time in which patient broadcasts skip the peer, because its dial has taken too long.
     pub(crate) skipped_until: Option<Instant>,
+    framing: Framing,
     accepts_shapes: bool,
     is_strict: bool,
     /// Schemas as the peer accepts them.
@@ -224,9 +225,12 @@ impl Outbox {
         if config.quic.message_streams > 1 {
             flows.allow_express();
         }
-        if peer.capabilities.has(Capability::SharedCredit) {
+        let framing = if peer.capabilities.has(Capability::SharedCredit) {
             flows.share_credit(peer.mailbox_limits);
-        }
+            Framing::Counted
+        } else {
+            Framing::Acknowledged
+        };
         // Without reports of the peer, a full mailbox would keep each broadcast waiting until its timeout.
         let held = if peer.capabilities.has(Capability::FlowReports) {
             config.flow_control.send_buffer_size.saturating_mul(2)
@@ -248,6 +252,7 @@ impl Outbox {
             full: 0,
             skipped: 0,
             skipped_until: None,
+            framing,
             accepts_shapes: peer.capabilities.has(Capability::Shapes),
             is_strict: config.strict_names,
             schemas: Vec::new(),

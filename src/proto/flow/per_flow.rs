@@ -12,8 +12,11 @@
 //!
 //! [Choudhury and Hahne 1998]: https://doi.org/10.1109/90.664262
 
+mod grants;
 mod receiver;
+mod sender;
 
+pub(super) use self::grants::Grants;
 pub(crate) use self::receiver::{Receiver, Reports};
 
 /// A new limit of a flow, to be sent to the peer.

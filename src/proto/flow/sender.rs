@@ -11,10 +11,11 @@ use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 
 use self::convoys::Convoys;
+pub(super) use self::flow::Credit;
 use self::flow::{Commons, Obstacle, SendFlow, Waiting};
 pub(crate) use self::requests::{AcceptedSend, Backlog, BlockedSendId, Output, SendRequest, SendResult, SharedBody};
 use super::buffer::{Buffer, SendBuffer, SizeClass, Usage};
-use super::{BroadcastCounts, CreditLimit, CreditScarcity, Fullness, RecentSet};
+use super::{BroadcastCounts, RecentSet};
 use crate::id::BySerial;
 use crate::wire::MAX_SHORT_BODY;
 
@@ -22,29 +23,20 @@ use crate::wire::MAX_SHORT_BODY;
 /// forgotten one is sent, and the peer responds with `MAILBOX_CLOSED` again.
 const MAX_CLOSED_MAILBOXES: usize = 4096;
 
-/// Maximum number of flows that one call of [`FlowSender::reclaim_idle_credit`] checks.
-const MAX_RECLAIM_BATCH: usize = 64;
-
 /// [`Buffer::Express`] has this part of the size of [`Buffer::Small`], and is used from a backlog of the same size.
 const EXPRESS_DIVISOR: u64 = 64;
 
 /// Sending side of all flows of a session. [`settle`](Self::settle) must follow each series of changes.
 #[derive(Debug)]
 pub(crate) struct FlowSender<T> {
-    initial_window: u64,
+    pub(super) initial_window: u64,
     max_flows: usize,
-    flows: BySerial<SendFlow<T>>,
+    pub(super) flows: BySerial<SendFlow<T>>,
     closed: RecentSet,
-    commons: Commons,
+    pub(super) commons: Commons,
     convoys: Convoys,
     /// Earlier broadcasts to the mailboxes without a flow.
     missed: BroadcastCounts,
-    /// Flows that may have unused credit beyond the initial window.
-    with_idle_credit: BTreeSet<u64>,
-    /// Mailbox at which the next search for idle credit starts.
-    reclaim_cursor: u64,
-    /// Last report of the peer on whether its credit is scarce.
-    scarcity: CreditScarcity,
     next_ticket: u64,
 }
 
@@ -67,7 +59,7 @@ impl<T> FlowSender<T> {
             closed: RecentSet::new(MAX_CLOSED_MAILBOXES),
             commons: Commons {
                 buffers: [max_small, max_large, 0].map(SendBuffer::new),
-                balance: None,
+                credit: Credit::PerFlow(Box::default()),
                 is_connected: false,
                 unconnected: BTreeSet::new(),
                 late: Vec::new(),
@@ -75,9 +67,6 @@ impl<T> FlowSender<T> {
             },
             convoys: Convoys::default(),
             missed: BroadcastCounts::default(),
-            with_idle_credit: BTreeSet::new(),
-            reclaim_cursor: 0,
-            scarcity: CreditScarcity::default(),
             next_ticket: 0,
         }
     }
@@ -135,7 +124,7 @@ impl<T> FlowSender<T> {
             // Credit is requested even if the caller does not wait. Otherwise a message larger than the initial window
             // could never be sent.
             if obstacle == Some(Obstacle::Window) {
-                flow.request_window(&self.commons, &request, outputs);
+                flow.request_window(&mut self.commons, &request, outputs);
             }
             self.remove_if_unused(mailbox);
             return SendResult::Full;
@@ -166,7 +155,7 @@ impl<T> FlowSender<T> {
 
     /// Returns whether a blocked message waits for a connection, or credit that arrived during the close of the last one.
     pub(crate) fn needs_connection(&self) -> bool {
-        let has_surplus = self.commons.balance.as_ref().is_some_and(|balance| balance.surplus() > 0);
+        let has_surplus = self.commons.credit.balance().is_some_and(|balance| balance.surplus() > 0);
         !self.commons.is_connected && (has_surplus || !self.commons.unconnected.is_empty())
     }
 
@@ -194,16 +183,8 @@ impl<T> FlowSender<T> {
             Some(flow) => (flow.waiting.len() as u64, flow.waiting_cost),
             None => (0, 0),
         };
-        let capacity = self.commons.balance.as_ref().map(|balance| balance.capacity).unwrap_or_default();
+        let capacity = self.commons.credit.balance().map(|balance| balance.capacity).unwrap_or_default();
         Some(Backlog { cost, fits_mailbox: messages < capacity.messages && cost < capacity.bytes })
-    }
-
-    /// Handles a report of the peer. Returns whether the mailbox has become full.
-    pub(crate) fn on_fullness(&mut self, mailbox: u64, report: Fullness) -> bool {
-        let Some(flow) = self.flows.get_mut(&mailbox) else { return false };
-        let was_full = flow.fullness.on;
-        flow.fullness = flow.fullness.max(report);
-        flow.fullness.on && !was_full
     }
 
     /// Returns the blocked messages to a mailbox, oldest first.
@@ -227,6 +208,18 @@ impl<T> FlowSender<T> {
         let included = flow.waiting.iter().take_while(|(_, waiting)| is_included(&waiting.item));
         let cost: u64 = included.map(|(_, waiting)| waiting.request.cost()).sum();
         Some(flow.sent + cost).filter(|needed| cost > 0 && *needed > flow.limit)
+    }
+
+    /// Lets a flow exceed the capacity of its mailbox up to a limit, while the peer has memory.
+    pub(crate) fn overfill(&mut self, mailbox: u64, limit: u64, outputs: &mut Vec<Output<T>>) {
+        let Some(flow) = self.flows.get_mut(&mailbox) else { return };
+        match self.commons.credit {
+            Credit::Shared(_) => {
+                flow.limit = flow.limit.max(limit);
+                self.send_waiting(mailbox, outputs);
+            }
+            Credit::PerFlow(_) => outputs.push(Output::RequestOverfill { mailbox, limit }),
+        }
     }
 
     /// Returns the size of the accepted messages that are not written to the socket yet, in bytes: small messages, then
@@ -257,7 +250,7 @@ impl<T> FlowSender<T> {
             && flow.get().is_unused()
         {
             self.missed.add(mailbox, flow.remove().addressed);
-            self.with_idle_credit.remove(&mailbox);
+            self.commons.credit.remove(mailbox);
         }
     }
 
@@ -266,71 +259,10 @@ impl<T> FlowSender<T> {
         self.flows.get(&mailbox).map_or(0, |flow| flow.next_number)
     }
 
-    /// Handles a new limit for a mailbox.
-    pub(crate) fn on_max_data(&mut self, grant: CreditLimit, outputs: &mut Vec<Output<T>>) {
-        let CreditLimit { mailbox, seq, limit } = grant;
-        // A limit may arrive after the mailbox has closed, and limits may overtake each other on different connections.
-        let Some(flow) = self.flows.get_mut(&mailbox) else { return };
-        // A limit from before the last return of credit is ignored, because it may include the returned credit.
-        if limit > flow.limit && seq >= flow.last_return_seq {
-            flow.limit = limit;
-            flow.progress_at = None;
-            self.send_waiting(mailbox, outputs);
-        }
-    }
-
-    /// Handles the peer's report on whether its credit is scarce. All messages that are larger than their window share
-    /// one budget of the peer. So unused credit of a cancelled message must be returned, or it could block the next
-    /// message forever.
-    pub(crate) fn on_credit_scarce(&mut self, scarcity: CreditScarcity, outputs: &mut Vec<Output<T>>) {
-        if scarcity.seq > self.scarcity.seq {
-            self.scarcity = scarcity;
-            if scarcity.on {
-                let mailboxes: Vec<_> = self.with_idle_credit.iter().copied().collect();
-                for mailbox in mailboxes {
-                    self.return_credit(mailbox, outputs);
-                }
-            }
-        }
-    }
-
-    /// Gives back the credit of a few flows that have been idle since the last search. The peer requests this when many
-    /// flows share its budget and their windows are small.
-    pub(crate) fn reclaim_idle_credit(&mut self, outputs: &mut Vec<Output<T>>) {
-        let from_cursor = self
-            .with_idle_credit
-            .range(self.reclaim_cursor..)
-            .chain(self.with_idle_credit.range(..self.reclaim_cursor));
-        let batch: Vec<_> = from_cursor.take(MAX_RECLAIM_BATCH).copied().collect();
-        for mailbox in batch {
-            self.reclaim_cursor = mailbox + 1;
-            let Some(flow) = self.flows.get_mut(&mailbox) else { continue };
-            if !std::mem::take(&mut flow.is_active) {
-                self.return_credit(mailbox, outputs);
-            }
-        }
-    }
-
-    /// Gives back the credit of a flow beyond the initial window, unless a message waits to use it.
-    fn return_credit(&mut self, mailbox: u64, outputs: &mut Vec<Output<T>>) {
-        let Some(flow) = self.flows.get_mut(&mailbox) else { return };
-        let reduced_limit = flow.sent + self.initial_window;
-        if flow.limit <= reduced_limit {
-            self.with_idle_credit.remove(&mailbox);
-        } else if flow.waiting.is_empty() {
-            flow.limit = reduced_limit;
-            flow.requested_limit = reduced_limit;
-            flow.seq += 1;
-            flow.last_return_seq = flow.seq;
-            outputs.push(Output::ReturnCredit { mailbox, seq: flow.seq, limit: reduced_limit });
-            self.with_idle_credit.remove(&mailbox);
-        }
-    }
-
     /// Handles the peer's report that a mailbox is closed or never existed.
     pub(crate) fn on_mailbox_closed(&mut self, mailbox: u64, outputs: &mut Vec<Output<T>>) {
         self.closed.insert(mailbox);
-        self.with_idle_credit.remove(&mailbox);
+        self.commons.credit.remove(mailbox);
         if let Some(mut flow) = self.flows.remove(&mailbox) {
             flow.stop_waiting(mailbox, &mut self.commons);
             for (ticket, _) in flow.waiting.iter() {
@@ -370,17 +302,9 @@ impl<T> FlowSender<T> {
         items
     }
 
-    fn send_waiting(&mut self, mailbox: u64, outputs: &mut Vec<Output<T>>) {
+    pub(super) fn send_waiting(&mut self, mailbox: u64, outputs: &mut Vec<Output<T>>) {
         self.accept_waiting(mailbox, false, outputs);
-        if self.commons.balance.is_some() {
-            return;
-        }
-        if self.flows.get(&mailbox).is_some_and(|flow| flow.limit > flow.sent + self.initial_window) {
-            self.with_idle_credit.insert(mailbox);
-        }
-        if self.scarcity.on {
-            self.return_credit(mailbox, outputs);
-        }
+        self.check_idle_credit(mailbox, outputs);
     }
 
     /// Accepts the blocked messages of a flow up to the first obstacle. A broadcast takes shared credit only when the flow
@@ -392,7 +316,7 @@ impl<T> FlowSender<T> {
             if self.convoys.contains(ticket) && !flow.lacks_space(&self.commons, &request) {
                 return self.convoys.arrive(ticket, mailbox);
             }
-            let lacks_turn = request.shared.is_some() && self.commons.balance.is_some() && !has_turn;
+            let lacks_turn = request.shared.is_some() && self.commons.credit.balance().is_some() && !has_turn;
             let turn = lacks_turn.then_some(Obstacle::SharedCredit);
             if let Some(obstacle) = flow.obstacle(&self.commons, &request).or(turn) {
                 return flow.start_waiting(&mut self.commons, obstacle, outputs);

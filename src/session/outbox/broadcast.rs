@@ -25,6 +25,15 @@ const MAX_BROADCAST_HEADER: usize = 128;
 /// Size of a body from which its blocked recipients wait for each other, in bytes.
 const MIN_CONVOY_BODY: usize = 16 * 1024;
 
+/// The broadcast frames that a peer accepts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Framing {
+    /// The peer reports the number of received messages. It also accepts batches and gaps.
+    Counted,
+    /// A peer before version 0.1.3 acknowledges each frame.
+    Acknowledged,
+}
+
 /// The events for which the sender of a broadcast waits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Mode {
@@ -257,7 +266,7 @@ impl Outbox {
     /// there is still space for a few.
     fn max_recipients(&self, body: usize) -> usize {
         let spare = (self.max_message + MAX_OVERHEAD).saturating_sub(body + MAX_BROADCAST_HEADER);
-        let gap = if self.flows.shares_credit() { MAX_GAP_SIZE } else { 0 };
+        let gap = if self.framing == Framing::Counted { MAX_GAP_SIZE } else { 0 };
         (spare / (MAX_RECIPIENT_SIZE + gap)).clamp(1, MAX_BROADCAST_RECIPIENTS)
     }
 
@@ -291,7 +300,7 @@ impl Outbox {
             if let Some(fates) = fates {
                 fates.set(&mailboxes(), Fate::Done);
             }
-            if self.flows.shares_credit() {
+            if self.framing == Framing::Counted {
                 return BroadcastHeader::NO_ACK;
             }
             // Older peers acknowledge each frame. Half of the table stays for broadcasts with a report.
@@ -324,7 +333,7 @@ impl Outbox {
         let is_plain = id == BroadcastHeader::NO_ACK && trace.is_none() && gaps.is_empty();
         let fits_batch =
             body.len() < MAX_BATCH_SIZE / 2 && MAX_BATCH_SIZE + to.len() * MAX_RECIPIENT_SIZE <= self.max_message;
-        let is_batched = is_plain && fits_batch && self.flows.shares_credit();
+        let is_batched = is_plain && fits_batch && self.framing == Framing::Counted;
         let lane = self.lane_for(stream, buffer, cost);
         if is_batched {
             lane.messages.put_broadcast(&mut lane.bytes, schema, to, body);
@@ -339,7 +348,7 @@ impl Outbox {
     pub(crate) fn on_broadcast_ack(&mut self, id: u64, mut closed: Vec<u64>) -> Result<(), CloseCode> {
         match self.broadcasts().acks.remove(&id) {
             Some(PendingAck::Awaited(fates, mailboxes)) => {
-                if !self.flows.shares_credit() {
+                if self.framing == Framing::Acknowledged {
                     self.broadcasts().received += mailboxes.len() as u64;
                 }
                 // The peer may have sent the list in another order.

@@ -34,6 +34,9 @@ impl Outbox {
                     self.control().blocked.insert(mailbox, ControlFrame::Blocked { mailbox, seq, sent, limit });
                 }
                 Output::DemandSharedCredit(demand) => self.control().demands[demand.tier as usize] = Some(demand),
+                Output::RequestOverfill { mailbox, limit } => self.request_overfill(mailbox, limit),
+                // Only the memory of the peer can stop the messages of a closing session.
+                Output::Full { mailbox } if self.is_closing => self.reject_all(mailbox, Fate::Full, |_| true),
                 Output::Full { mailbox } => self.on_full(mailbox),
                 Output::Rejected { mailbox, ticket, item } => {
                     self.reject(mailbox, item, Fate::MailboxClosed);

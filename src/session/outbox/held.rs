@@ -129,10 +129,6 @@ impl Outbox {
 
     /// Handles a mailbox whose blocked messages wait for a reader that does not keep up.
     pub(super) fn on_full(&mut self, mailbox: u64) {
-        if self.is_closing && self.flows.shares_credit() {
-            // Only the memory of the peer can stop the messages of a closing session.
-            return self.reject_all(mailbox, Fate::Full, |_| true);
-        }
         self.reject_all(mailbox, Fate::Full, QueuedMessage::is_droppable);
         // In the mailbox, they survive this node and leave its memory to other flows.
         self.request_for_held(mailbox);
@@ -140,10 +136,13 @@ impl Outbox {
 
     /// Asks for the credit of the held messages at the front of a flow.
     fn request_for_held(&mut self, mailbox: u64) {
-        let Some(limit) = self.flows.needed_limit(mailbox, |message| message.charge.is_some()) else { return };
-        if self.flows.shares_credit() {
+        if let Some(limit) = self.flows.needed_limit(mailbox, |message| message.charge.is_some()) {
             self.flows.overfill(mailbox, limit, &mut self.flow_outputs);
-        } else if self.held.capacity > 0 {
+        }
+    }
+
+    pub(super) fn request_overfill(&mut self, mailbox: u64, limit: u64) {
+        if self.held.capacity > 0 {
             let frame = ControlFrame::Promised { mailbox, limit, is_closing: self.is_closing };
             self.control().promised.insert(mailbox, frame);
         } else {

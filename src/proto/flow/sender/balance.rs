@@ -57,7 +57,7 @@ impl Default for TierState {
 }
 
 #[derive(Debug)]
-pub(super) struct Balance {
+pub(in crate::proto::flow) struct Balance {
     pub(super) capacity: MailboxLimits,
     pub(super) initial_window: u64,
     limits: [u64; 3],

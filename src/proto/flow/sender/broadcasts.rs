@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use super::flow::Skip;
-use super::{BlockedSendId, FlowSender, Output, SendRequest, SharedBody};
+use super::{BlockedSendId, Credit, FlowSender, Output, SendRequest, SharedBody};
 use crate::proto::flow::{BroadcastCounts, Buffer, broadcast_cost};
 use crate::wire::credit::{ReaderState, Tier};
 use crate::wire::gaps::Gap;
@@ -30,7 +30,7 @@ impl<T> FlowSender<T> {
     /// [`end_convoy`](Self::end_convoy).
     pub(crate) fn start_convoy(&mut self, ticket: BlockedSendId, mailboxes: &[u64], outputs: &mut Vec<Output<T>>) {
         // Credit per flow could be exhausted by the members that wait.
-        if mailboxes.len() > 1 && self.shares_credit() && self.is_connected() {
+        if mailboxes.len() > 1 && self.commons.credit.balance().is_some() && self.is_connected() {
             self.convoys.start(ticket.0, mailboxes);
             for mailbox in mailboxes {
                 self.send_waiting(*mailbox, outputs);
@@ -46,7 +46,7 @@ impl<T> FlowSender<T> {
     pub(crate) fn add_shared_frame(&mut self, body: usize, recipients: usize, buffer: Buffer) -> u64 {
         let cost = broadcast_cost(body, recipients);
         self.commons.buffers[buffer as usize].add_frame(cost, buffer);
-        if let Some(balance) = &mut self.commons.balance {
+        if let Credit::Shared(balance) = &mut self.commons.credit {
             balance.pay(body as u64);
         }
         cost
@@ -55,7 +55,7 @@ impl<T> FlowSender<T> {
     /// Records that all accepted messages have their frames.
     pub(crate) fn end_frames(&mut self) {
         debug_assert!(self.commons.gaps.is_empty(), "each frame has taken its gaps");
-        if let Some(balance) = &mut self.commons.balance {
+        if let Credit::Shared(balance) = &mut self.commons.credit {
             balance.end_frames();
         }
     }
@@ -98,6 +98,7 @@ impl<T> FlowSender<T> {
         for (mailbox, flow) in std::mem::take(&mut self.flows) {
             debug_assert!(flow.waiting.is_empty(), "blocked messages end first");
             counts.add(mailbox, flow.addressed);
+            self.commons.credit.remove(mailbox);
         }
         counts
     }
@@ -108,13 +109,13 @@ impl<T> FlowSender<T> {
         let flow = self.flows.get_mut(&mailbox)?;
         let first = flow.first_request().filter(|first| flow.lacks_space(&self.commons, first))?;
         let progress_at = *flow.progress_at.get_or_insert(now);
-        match &self.commons.balance {
-            None => Some(progress_at),
-            Some(_) if flow.report.reader == ReaderState::Stopped => Some(progress_at),
-            Some(balance) if flow.claim(balance, &first).tier == Tier::Awaited => {
+        match &self.commons.credit {
+            Credit::PerFlow(_) => Some(progress_at),
+            Credit::Shared(_) if flow.report.reader == ReaderState::Stopped => Some(progress_at),
+            Credit::Shared(balance) if flow.claim(balance, &first).tier == Tier::Awaited => {
                 Some(progress_at.max(balance.refused_at(Tier::Awaited)?))
             }
-            Some(_) => None,
+            Credit::Shared(_) => None,
         }
     }
 
@@ -132,7 +133,7 @@ impl<T> FlowSender<T> {
         if flow.report.messages < until {
             let patience = flow.skip.map_or(patience, |skip| skip.patience.max(patience));
             flow.skip = Some(Skip { patience, until });
-            if self.commons.balance.is_some() {
+            if self.commons.credit.balance().is_some() {
                 flow.request_report(mailbox, 0, outputs);
             }
         }
@@ -147,9 +148,9 @@ impl<T> FlowSender<T> {
     ) -> bool {
         let Some(flow) = self.flows.get_mut(&request.mailbox).filter(|flow| flow.skip.is_some()) else { return false };
         // Without reports, only new credit shows that the mailbox is read.
-        if self.commons.balance.is_none() && flow.waiting.is_empty() {
-            flow.request_window(&self.commons, request, outputs);
-            if !flow.fullness.on && flow.has_window(&self.commons, request.cost()) {
+        if self.commons.credit.balance().is_none() && flow.waiting.is_empty() {
+            flow.request_window(&mut self.commons, request, outputs);
+            if !flow.is_full(&self.commons, request) && flow.has_window(&self.commons, request.cost()) {
                 flow.skip = None;
             }
         }

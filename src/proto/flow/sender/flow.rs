@@ -5,18 +5,50 @@ use std::time::{Duration, Instant};
 
 use super::balance::{Balance, Claim, Place};
 use super::requests::{Output, SendRequest};
+use crate::proto::flow::MESSAGE_OVERHEAD;
 use crate::proto::flow::buffer::{SendBuffer, SizeClass, Usage};
-use crate::proto::flow::{Fullness, MESSAGE_OVERHEAD};
+use crate::proto::flow::per_flow::Grants;
 use crate::util::line::Line;
 use crate::wire::credit::{ReadReport, ReaderState, Tier};
 
+/// The credit of a session. The HELLO of the peer selects the variant.
+#[derive(Debug)]
+pub(in crate::proto::flow) enum Credit {
+    Shared(Balance),
+    PerFlow(Box<Grants>),
+}
+
+impl Credit {
+    #[inline]
+    pub(super) fn balance(&self) -> Option<&Balance> {
+        match self {
+            Self::Shared(balance) => Some(balance),
+            Self::PerFlow(_) => None,
+        }
+    }
+
+    #[inline]
+    pub(super) fn balance_mut(&mut self) -> Option<&mut Balance> {
+        match self {
+            Self::Shared(balance) => Some(balance),
+            Self::PerFlow(_) => None,
+        }
+    }
+
+    /// Removes the state of an ended flow.
+    pub(super) fn remove(&mut self, mailbox: u64) {
+        if let Self::PerFlow(grants) = self {
+            grants.remove(mailbox);
+        }
+    }
+}
+
 /// State that the flows of a session share.
 #[derive(Debug)]
-pub(super) struct Commons {
+pub(in crate::proto::flow) struct Commons {
     /// Indexed by [`Buffer`](crate::proto::flow::Buffer).
     pub(super) buffers: [SendBuffer; 3],
-    /// `None` if each flow has its own credit.
-    pub(super) balance: Option<Balance>,
+    pub(in crate::proto::flow) credit: Credit,
     pub(super) is_connected: bool,
     /// Flows that may wait for a connection.
     pub(super) unconnected: BTreeSet<u64>,
@@ -36,7 +68,7 @@ pub(super) enum Obstacle {
 }
 
 #[derive(Debug)]
-pub(super) struct Waiting<T> {
+pub(in crate::proto::flow) struct Waiting<T> {
     pub(super) request: SendRequest,
     /// Value of [`SendFlow::addressed`] before this message.
     pub(super) position: u64,
@@ -51,24 +83,18 @@ pub(super) struct Skip {
 }
 
 #[derive(Debug)]
-pub(super) struct SendFlow<T> {
-    pub(super) next_number: u64,
-    pub(super) sent: u64,
-    pub(super) limit: u64,
-    pub(super) requested_limit: u64,
-    /// Whether anything was sent since the last search for idle credit.
-    pub(super) is_active: bool,
+pub(in crate::proto::flow) struct SendFlow<T> {
+    pub(in crate::proto::flow) next_number: u64,
+    pub(in crate::proto::flow) sent: u64,
+    pub(in crate::proto::flow) limit: u64,
     /// Sequence number of the last request or return of credit.
-    pub(super) seq: u64,
-    /// Sequence number of the last return of credit.
-    pub(super) last_return_seq: u64,
-    pub(super) waiting: Line<Waiting<T>>,
+    pub(in crate::proto::flow) seq: u64,
+    pub(in crate::proto::flow) waiting: Line<Waiting<T>>,
     /// Cost of these messages, in bytes.
     pub(super) waiting_cost: u64,
     /// Indexed like [`Commons::buffers`].
     pub(super) usage: [Usage; 3],
     last_class: SizeClass,
-    pub(super) fullness: Fullness,
     pub(super) report: ReadReport,
     /// Whether the next report was requested, and nothing was sent since.
     pub(super) has_asked: bool,
@@ -77,7 +103,7 @@ pub(super) struct SendFlow<T> {
     pub(super) addressed: u64,
     pub(super) announced: u64,
     /// Time of the last sign of progress. `None` stands for the time at which it is next needed.
-    pub(super) progress_at: Option<Instant>,
+    pub(in crate::proto::flow) progress_at: Option<Instant>,
     pub(super) skip: Option<Skip>,
 }
 
@@ -87,15 +113,11 @@ impl<T> SendFlow<T> {
             next_number: 0,
             sent: 0,
             limit,
-            requested_limit: limit,
-            is_active: true,
             seq: 0,
-            last_return_seq: 0,
             waiting: Line::default(),
             waiting_cost: 0,
             usage: Default::default(),
             last_class: SizeClass::default(),
-            fullness: Fullness::default(),
             report: ReadReport::default(),
             has_asked: false,
             place: None,
@@ -130,7 +152,7 @@ impl<T> SendFlow<T> {
         if self.sent + cost <= self.limit {
             return true;
         }
-        let Some(Balance { capacity, .. }) = &commons.balance else { return false };
+        let Credit::Shared(Balance { capacity, .. }) = &commons.credit else { return false };
         let messages = self.next_number - self.report.messages + 1;
         let fits =
             messages <= capacity.messages && self.unread() + cost <= capacity.bytes + messages * MESSAGE_OVERHEAD;
@@ -163,7 +185,7 @@ impl<T> SendFlow<T> {
             Some(Obstacle::Window)
         } else if !commons.buffers[request.buffer as usize].admits(request.cost()) {
             Some(Obstacle::Buffer)
-        } else if commons.balance.as_ref().is_some_and(|balance| !balance.can_pay(&self.claim(balance, request))) {
+        } else if commons.credit.balance().is_some_and(|balance| !balance.can_pay(&self.claim(balance, request))) {
             Some(Obstacle::SharedCredit)
         } else {
             None
@@ -176,12 +198,15 @@ impl<T> SendFlow<T> {
             let claim = self.claim(balance, request);
             balance.refused_at(claim.tier).is_some() && (self.place.is_some() || !balance.can_pay(&claim))
         };
-        !self.has_window(commons, request.cost()) || commons.balance.as_ref().is_some_and(lacks_memory)
+        !self.has_window(commons, request.cost()) || commons.credit.balance().is_some_and(lacks_memory)
     }
 
     /// Returns whether the next message would wait for a reader that does not keep up.
     pub(super) fn is_full(&self, commons: &Commons, next: &SendRequest) -> bool {
-        self.fullness.on || self.report.reader.is_late() && self.lacks_space(commons, next)
+        match &commons.credit {
+            Credit::Shared(_) => self.report.reader.is_late() && self.lacks_space(commons, next),
+            Credit::PerFlow(grants) => grants.is_full(next.mailbox),
+        }
     }
 
     #[inline]
@@ -206,7 +231,7 @@ impl<T> SendFlow<T> {
         if request.shared.is_none() {
             buffer.add_frame(cost, request.buffer);
         }
-        if let Some(balance) = &mut commons.balance {
+        if let Credit::Shared(balance) = &mut commons.credit {
             match request.shared {
                 Some(shared) => balance.pay_recipient(shared.ticket.0, request.body as u64, shared.max_recipients),
                 None => balance.pay(cost),
@@ -227,7 +252,6 @@ impl<T> SendFlow<T> {
         self.has_asked = false;
         self.last_class = SizeClass::of(cost);
         self.sent += cost;
-        self.is_active = true;
         self.next_number += 1;
         self.next_number - 1
     }
@@ -243,7 +267,7 @@ impl<T> SendFlow<T> {
                 commons.buffers[buffer as usize].start_waiting(mailbox, &mut self.usage[buffer as usize])
             }
             Obstacle::SharedCredit => {
-                let balance = commons.balance.as_mut().expect("only shared credit is this obstacle");
+                let balance = commons.credit.balance_mut().expect("only shared credit is this obstacle");
                 let claim = self.claim(balance, &request);
                 self.place = Some(balance.start_waiting(mailbox, ticket, claim));
                 if balance.refused_at(claim.tier).is_some() {
@@ -261,19 +285,23 @@ impl<T> SendFlow<T> {
         for (buffer, usage) in commons.buffers.iter_mut().zip(self.usage) {
             buffer.stop_waiting(mailbox, usage);
         }
-        if let Some((balance, place)) = commons.balance.as_mut().zip(self.place.take()) {
+        if let Some((balance, place)) = commons.credit.balance_mut().zip(self.place.take()) {
             balance.stop_waiting(place);
         }
     }
 
-    pub(super) fn request_window(&mut self, commons: &Commons, request: &SendRequest, outputs: &mut Vec<Output<T>>) {
+    pub(super) fn request_window(
+        &mut self,
+        commons: &mut Commons,
+        request: &SendRequest,
+        outputs: &mut Vec<Output<T>>,
+    ) {
         let mailbox = request.mailbox;
-        if commons.balance.is_some() {
+        let Credit::PerFlow(grants) = &mut commons.credit else {
             return self.request_report(mailbox, self.unread() + request.cost(), outputs);
-        }
+        };
         let limit = self.sent + request.cost();
-        if limit > self.limit && limit > self.requested_limit {
-            self.requested_limit = limit;
+        if limit > self.limit && grants.request(mailbox, limit) {
             self.seq += 1;
             outputs.push(Output::RequestCredit { mailbox, seq: self.seq, sent: self.sent, limit });
         }

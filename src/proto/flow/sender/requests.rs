@@ -70,6 +70,11 @@ pub(crate) enum Output<T> {
         seq: u64,
         limit: u64,
     },
+    /// Ask a peer that checks the limit of each flow for credit, although the mailbox may be full.
+    RequestOverfill {
+        mailbox: u64,
+        limit: u64,
+    },
     DemandSharedCredit(CreditDemand),
     /// The blocked messages to this mailbox wait for a reader that does not keep up.
     Full {

@@ -3,18 +3,14 @@
 use std::time::Instant;
 
 use super::balance::Balance;
-use super::{FlowSender, Output};
+use super::{Credit, FlowSender, Output};
 use crate::wire::credit::{CreditGrant, MailboxLimits, ReadReport, Tier};
 
 impl<T> FlowSender<T> {
     /// Switches to shared credit, before the first message.
     pub(crate) fn share_credit(&mut self, limits: MailboxLimits) {
-        self.commons.balance = Some(Balance::new(limits, self.initial_window));
+        self.commons.credit = Credit::Shared(Balance::new(limits, self.initial_window));
         self.max_flows = self.max_flows.max(limits.flows as usize);
-    }
-
-    pub(crate) fn shares_credit(&self) -> bool {
-        self.commons.balance.is_some()
     }
 
     /// Gives shared credit to the waiting flows, and demands more for the rest.
@@ -23,10 +19,10 @@ impl<T> FlowSender<T> {
             while let Some(mailbox) = self.convoys.released.pop() {
                 self.send_waiting(mailbox, outputs);
             }
-            let Some(mailbox) = self.commons.balance.as_ref().and_then(Balance::next_mailbox) else { break };
+            let Some(mailbox) = self.commons.credit.balance().and_then(Balance::next_mailbox) else { break };
             self.accept_waiting(mailbox, true, outputs);
         }
-        let Some(balance) = &mut self.commons.balance else { return };
+        let Credit::Shared(balance) = &mut self.commons.credit else { return };
         for tier in Tier::ALL {
             outputs.extend(balance.demand(tier).map(Output::DemandSharedCredit));
         }
@@ -40,7 +36,7 @@ impl<T> FlowSender<T> {
     }
 
     pub(crate) fn on_grant(&mut self, grant: CreditGrant, now: Instant, outputs: &mut Vec<Output<T>>) {
-        let Some(balance) = &mut self.commons.balance else { return };
+        let Credit::Shared(balance) = &mut self.commons.credit else { return };
         if balance.on_grant(grant, now) {
             for mailbox in balance.mailboxes_in(grant.tier) {
                 self.send_waiting(mailbox, outputs);
@@ -63,17 +59,8 @@ impl<T> FlowSender<T> {
         self.send_waiting(mailbox, outputs);
     }
 
-    /// Lets a flow exceed the capacity of its mailbox up to a limit, while the peer has memory.
-    pub(crate) fn overfill(&mut self, mailbox: u64, limit: u64, outputs: &mut Vec<Output<T>>) {
-        debug_assert!(self.shares_credit(), "other peers check the limit of each flow");
-        if let Some(flow) = self.flows.get_mut(&mailbox) {
-            flow.limit = flow.limit.max(limit);
-            self.send_waiting(mailbox, outputs);
-        }
-    }
-
     /// Gives back idle shared credit, and returns the sum for the peer. A session without a connection keeps none.
     pub(crate) fn give_back(&mut self) -> Option<u64> {
-        self.commons.balance.as_mut()?.give_back(self.commons.is_connected)
+        self.commons.credit.balance_mut()?.give_back(self.commons.is_connected)
     }
 }
