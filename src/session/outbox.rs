@@ -16,7 +16,7 @@ use tokio::sync::oneshot;
 
 use self::broadcast::{BlockedBroadcast, Broadcasts, Framing};
 use self::directory::DirectoryBuffer;
-use self::held::{Charge, HeldMemory};
+use self::held::{HeldMemory, Hold};
 use self::skips::Leftover;
 use crate::config::{Config, FlowControlConfig};
 use crate::error::DisconnectReason;
@@ -110,9 +110,7 @@ pub(crate) struct StartedWait {
 #[derive(Debug)]
 struct QueuedMessage {
     content: Content,
-    /// Present if the message is [held], and no sender waits for it.
-    charge: Option<Charge>,
-    is_promised: bool,
+    hold: Hold,
 }
 
 #[derive(Debug)]
@@ -389,7 +387,7 @@ impl Outbox {
         let item = || {
             let message =
                 BlockedMessage { schema, trace: trace.copied(), body: body.into_owned(), call: call.copied() };
-            QueuedMessage { content: Content::Message(Box::new(message)), charge: None, is_promised: false }
+            QueuedMessage { content: Content::Message(Box::new(message)), hold: Hold::Awaited }
         };
         let sent = match self.flows.offer(request, item, &mut self.flow_outputs) {
             SendResult::Accepted(number) => {

@@ -103,7 +103,7 @@ impl SendAll {
     }
 
     async fn run(self) -> Result<SendAllReport, SendError> {
-        let mode = Mode::Patient(self.patience);
+        let mode = if self.patience.is_zero() { Mode::Impatient } else { Mode::Patient(self.patience) };
         let mut addressed = 0;
         let mut fanout = self.request.start(mode, &mut |_, mailboxes| addressed += mailboxes.len())?;
         if mode.waits() {

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::held::Charge;
+use super::held::{Charge, Hold};
 use super::{Content, LargeMessage, Outbox, QueuedMessage};
 use crate::proto::flow::{BlockedSendId, Buffer, SendRequest, SendResult, SharedBody};
 use crate::session::fates::{Fate, Fates, LazyFates};
@@ -41,7 +41,9 @@ pub(crate) enum Mode {
     Confirmed,
     /// None. Messages are held in the same way.
     Unconfirmed,
-    /// Space in each mailbox that makes progress within this time. With zero, a message without credit is promised.
+    /// None. A message without credit is promised, and a full mailbox is skipped until it has read its backlog.
+    Impatient,
+    /// Space in each mailbox that makes progress within this time, which is not zero.
     Patient(Duration),
 }
 
@@ -51,12 +53,13 @@ impl Mode {
     }
 
     pub(crate) fn waits_for_space(self) -> bool {
-        self.patience().is_some_and(|patience| !patience.is_zero())
+        matches!(self, Self::Patient(_))
     }
 
     pub(crate) fn patience(self) -> Option<Duration> {
         match self {
             Self::Patient(patience) => Some(patience),
+            Self::Impatient => Some(Duration::ZERO),
             Self::Confirmed | Self::Unconfirmed => None,
         }
     }
@@ -226,12 +229,12 @@ impl Outbox {
                     Arc::new(BlockedBroadcast { message: message.clone(), fates, schema, _body })
                 });
                 broadcast.fates.set(&[mailbox], Fate::Waiting);
-                let charge = is_held.then(|| self.held.charge(0));
-                QueuedMessage { content: Content::Broadcast(broadcast.clone()), charge, is_promised: false }
+                let hold = if is_held { Hold::Droppable(self.held.charge(0)) } else { Hold::Awaited };
+                QueuedMessage { content: Content::Broadcast(broadcast.clone()), hold }
             };
             match self.flows.offer(SendRequest { wait, ..*request }, item, &mut self.flow_outputs) {
                 SendResult::Accepted(number) => to.push((mailbox, number)),
-                SendResult::Blocked(_) if mode == Mode::Patient(Duration::ZERO) => self.promise(mailbox),
+                SendResult::Blocked(_) if mode == Mode::Impatient => self.promise(mailbox),
                 SendResult::Blocked(_) => {}
                 SendResult::Closed => self.record(&[mailbox], Fate::MailboxClosed, fates.get_or_insert_default()),
                 SendResult::TooManyFlows | SendResult::Full => {

@@ -54,7 +54,7 @@ impl Outbox {
             {
                 for points in delivery_points.chunks(MAX_DELIVERY_POINTS) {
                     let points = points.iter().map(|DeliveryPoint { mailbox, .. }| {
-                        let promised = self.flows.waiting(*mailbox).take_while(|(_, it)| it.is_promised).count();
+                        let promised = self.flows.waiting(*mailbox).take_while(|(_, it)| it.is_promised()).count();
                         DeliveryPoint { mailbox: *mailbox, number: self.flows.next_number(*mailbox) + promised as u64 }
                     });
                     put(&DirectoryFrame::Monitor(MonitorFrame::Down {

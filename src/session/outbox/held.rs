@@ -70,10 +70,35 @@ impl Drop for Charge {
     }
 }
 
+/// The reason why a blocked message stays.
+#[derive(Debug)]
+pub(super) enum Hold {
+    /// Its sender waits, which bounds the memory.
+    Awaited,
+    /// It belongs to a broadcast that does not wait for a full mailbox.
+    Droppable(Charge),
+    Promised(Charge),
+}
+
 impl QueuedMessage {
-    /// Returns whether it belongs to a broadcast that does not wait for a full mailbox.
+    fn is_awaited(&self) -> bool {
+        matches!(self.hold, Hold::Awaited)
+    }
+
     fn is_droppable(&self) -> bool {
-        self.charge.is_some() && !self.is_promised
+        matches!(self.hold, Hold::Droppable(_))
+    }
+
+    pub(super) fn is_promised(&self) -> bool {
+        matches!(self.hold, Hold::Promised(_))
+    }
+
+    fn promise(&mut self, memory: &HeldMemory) {
+        let charge = match std::mem::replace(&mut self.hold, Hold::Awaited) {
+            Hold::Awaited => memory.charge(self.content.size()),
+            Hold::Droppable(charge) | Hold::Promised(charge) => charge,
+        };
+        self.hold = Hold::Promised(charge);
     }
 }
 
@@ -96,9 +121,8 @@ impl Outbox {
     /// Promises all blocked messages to a mailbox, and completes the operations that wait only for their acceptance.
     pub(super) fn promise(&mut self, mailbox: u64) {
         let mut broadcasts = Vec::new();
-        for (ticket, message) in self.flows.waiting(mailbox).rev().take_while(|(_, message)| !message.is_promised) {
-            message.is_promised = true;
-            message.charge.get_or_insert_with(|| self.held.charge(message.content.size()));
+        for (ticket, message) in self.flows.waiting(mailbox).rev().take_while(|(_, message)| !message.is_promised()) {
+            message.promise(&self.held);
             if let Some(done) = self.blocked.remove(&ticket) {
                 let _ = done.send(Ok(()));
             }
@@ -117,7 +141,7 @@ impl Outbox {
 
     /// Returns the number of promised messages to a mailbox.
     pub(super) fn promised(&mut self, mailbox: u64) -> u64 {
-        self.flows.waiting(mailbox).take_while(|(_, message)| message.is_promised).count() as u64
+        self.flows.waiting(mailbox).take_while(|(_, message)| message.is_promised()).count() as u64
     }
 
     pub(crate) fn on_mailbox_full(&mut self, mailbox: u64, report: Fullness) {
@@ -136,7 +160,7 @@ impl Outbox {
 
     /// Asks for the credit of the held messages at the front of a flow.
     fn request_for_held(&mut self, mailbox: u64) {
-        if let Some(limit) = self.flows.needed_limit(mailbox, |message| message.charge.is_some()) {
+        if let Some(limit) = self.flows.needed_limit(mailbox, |message| !message.is_awaited()) {
             self.flows.overfill(mailbox, limit, &mut self.flow_outputs);
         }
     }
@@ -154,7 +178,7 @@ impl Outbox {
     /// Removes the blocked sends of a closing session, and asks for the credit of its held messages.
     pub(super) fn flush_held(&mut self) {
         for mailbox in self.flows.blocked_mailboxes() {
-            self.reject_all(mailbox, Fate::NotConnected, |message| message.charge.is_none());
+            self.reject_all(mailbox, Fate::NotConnected, QueuedMessage::is_awaited);
             self.request_for_held(mailbox);
         }
         self.settle();

@@ -70,7 +70,7 @@ impl Outbox {
 
     /// Drops the blocked message of a broadcast to one mailbox, unless it is promised.
     fn withdraw_one(&mut self, mailbox: u64, ticket: BlockedSendId, fate: Fate) {
-        if self.flows.waiting_item(mailbox, ticket).is_some_and(|message| !message.is_promised)
+        if self.flows.waiting_item(mailbox, ticket).is_some_and(|message| !message.is_promised())
             && let Some(message) = self.flows.cancel(mailbox, ticket, &mut self.flow_outputs)
         {
             self.reject(mailbox, message, fate);
