@@ -14,6 +14,7 @@ mod check;
 mod cluster;
 mod connections;
 mod duration;
+mod limits;
 mod role;
 #[cfg(test)]
 mod tests;
@@ -27,12 +28,10 @@ pub(crate) use self::check::LONGEST;
 use self::check::{check, check_count, check_time};
 pub use self::cluster::{ElectionConfig, MembershipConfig, RegistryConfig};
 pub use self::connections::{AdmissionConfig, CongestionControl, ConnectionConfig, QuicConfig, RelayConfig};
+pub(crate) use self::limits::{CallLimits, Limits, LoweredLimit};
 pub(crate) use self::role::Role;
 pub use self::traffic::{FlowControlConfig, RpcConfig};
 use crate::error::ConfigError;
-
-const DEFAULT_MAX_STREAMS: usize = 32 * 1024;
-const DEFAULT_MAX_STREAMS_PER_PEER: usize = 16 * 1024;
 
 /// Configuration of a node.
 ///
@@ -322,34 +321,6 @@ impl Config {
     /// Returns the time after which a dial fails with a cause that it has found, while its callers still wait.
     pub(crate) fn diagnosis_timeout(&self) -> Duration {
         self.connect_timeout - self.connect_timeout / 10
-    }
-
-    /// Returns the effective value of [`RpcConfig::max_streams`].
-    pub(crate) fn max_streams(&self) -> usize {
-        let changed = Some(self.max_handlers).filter(|max| *max != Self::default().max_handlers);
-        self.rpc.max_streams.or(changed).unwrap_or(DEFAULT_MAX_STREAMS)
-    }
-
-    /// Returns the effective value of [`RpcConfig::max_streams_per_peer`].
-    pub(crate) fn max_streams_per_peer(&self) -> usize {
-        let default = RpcConfig::default().max_handlers_per_peer;
-        let changed = Some(self.rpc.max_handlers_per_peer).filter(|max| *max != default);
-        self.rpc.max_streams_per_peer.or(changed).unwrap_or(DEFAULT_MAX_STREAMS_PER_PEER)
-    }
-
-    /// Returns the maximum number of handlers for the streams of queues, feeds and watches.
-    pub(crate) fn max_library_streams(&self) -> usize {
-        self.max_streams().max(DEFAULT_MAX_STREAMS)
-    }
-
-    /// Returns the same limit for one peer.
-    pub(crate) fn max_library_streams_per_peer(&self) -> usize {
-        self.max_streams_per_peer().max(DEFAULT_MAX_STREAMS_PER_PEER)
-    }
-
-    /// Returns the effective number of peers whose session counters are remembered: at least one for each session.
-    pub(crate) fn max_known_peers(&self) -> usize {
-        self.connection.max_known_peers.max(self.max_sessions)
     }
 }
 

@@ -37,7 +37,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::{Notify, Semaphore};
 
 use crate::codec::NAMED;
-use crate::config::Config;
+use crate::config::{Config, Limits};
 use crate::error::{CodecError, ConnectError, DisconnectReason};
 use crate::id::{NodeId, NodeName, Source};
 #[cfg(feature = "guests")]
@@ -216,10 +216,11 @@ impl Session {
         id: SessionId,
         peer: &VerifiedPeer,
         config: &Config,
+        limits: &Limits,
         budgets: &Arc<NodeBudgets>,
         node: Weak<dyn SessionNode>,
     ) -> Arc<Self> {
-        let outbox = Outbox::new(config, peer, budgets);
+        let outbox = Outbox::new(config, limits, peer, budgets);
         let calls = CallQueue::new(
             config.quic.call_streams,
             SentSchemas::new(peer.capabilities.has(Capability::Shapes), config.strict_names),
@@ -242,9 +243,15 @@ impl Session {
             broadcasts_waiting: AtomicUsize::new(0),
             held_bytes: outbox.held_bytes(),
             sending: Mutex::new(Sending { outbox, calls, connection: None, is_requested: false }),
-            inbox: Mutex::new(Inbox::new(id, config, peer.capabilities, budgets.small_frames.empty_share(peer.source))),
+            inbox: Mutex::new(Inbox::new(
+                id,
+                config,
+                limits,
+                peer.capabilities,
+                budgets.small_frames.empty_share(peer.source),
+            )),
             watching: Notify::new(),
-            calls: SessionCalls::new(config, &blocked_meter),
+            calls: SessionCalls::new(config, limits, &blocked_meter),
             capabilities: peer.capabilities,
             accepts_named: peer.accepts_named,
             frame_budget: peer.frame_budget,

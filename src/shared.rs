@@ -35,7 +35,7 @@ use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::time::Instant;
 
 pub(crate) use self::decoding::{decoding_node, raise_decoded, sending_node, with_decoding_node};
-use crate::config::Config;
+use crate::config::{Config, Limits};
 use crate::event_log::{EventLog, PacketCounters};
 use crate::id::{ClusterName, MailboxId, NodeId};
 use crate::proto::balance::Balancer;
@@ -44,7 +44,6 @@ use crate::proto::hello::LocalHello;
 use crate::proto::node;
 use crate::proto::punch::PunchStats;
 use crate::proto::relay::Relay;
-use crate::session::inbox::mailbox_limits;
 use crate::session::traffic::{CallCounters, ProtocolStats};
 use crate::shared::addresses::KnownAddresses;
 use crate::shared::commands::{Command, DirectoryCommand};
@@ -77,6 +76,7 @@ use crate::wire::{NodeFlags, Purpose};
 pub(crate) struct Shared {
     // The node itself.
     pub(crate) config: Config,
+    pub(crate) limits: Limits,
     pub(crate) cluster: ClusterName,
     pub(crate) id: RwLock<NodeId>,
     pub(crate) flags: NodeFlags,
@@ -197,7 +197,7 @@ impl Shared {
             flags: self.flags,
             initial_window: self.config.flow_control.initial_window as u32,
             max_flows: self.config.flow_control.max_mailboxes_per_peer as u32,
-            mailbox_limits: mailbox_limits(&self.config),
+            mailbox_limits: (&self.limits).into(),
             frame_budget: self.config.flow_control.large_message_budget_per_peer,
             purpose: self.purpose,
         }

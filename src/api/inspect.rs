@@ -457,7 +457,7 @@ fn limits(shared: &Shared, stats: &NodeStats) -> Vec<LimitUsage> {
         limit("max_sessions", stats.peers.len(), config.max_sessions, 0),
         limit("max_handlers", handlers, config.max_handlers, stats.calls.overloaded),
         limit("rpc.max_request_bytes", bytes.max(bytes_of_streams), config.rpc.max_request_bytes, 0),
-        limit("rpc.max_streams", streams, config.max_streams(), 0),
+        limit("rpc.max_streams", streams, shared.limits.calls.streams, 0),
         limit("admission.max_handshakes", 0, config.admission.max_handshakes, admission.rejected + admission.ignored),
         limit(
             "membership.max_members",
@@ -473,6 +473,6 @@ fn limits(shared: &Shared, stats: &NodeStats) -> Vec<LimitUsage> {
         ),
         limit("registry.max_entries", names, config.registry.max_entries, stats.registry.entries_dropped),
         limit("election.max_elections", lock(&shared.leaders.elections).len(), config.election.max_elections, 0),
-        limit("rpc.max_streams (library)", library_streams, config.max_library_streams(), 0),
+        limit("rpc.max_streams (library)", library_streams, shared.limits.calls.library_streams, 0),
     ]
 }

@@ -1,7 +1,7 @@
 //! Sizes of the memory budgets of a node. `docs/operations.md` has the same table.
 
 use super::check::{KIB, MIB, check};
-use super::{Config, FlowControlConfig, QuicConfig};
+use super::{Config, FlowControlConfig};
 use crate::error::ConfigError;
 
 /// Approximate memory of the reader of a QUIC stream, in bytes.
@@ -98,82 +98,10 @@ impl Config {
         (sum / parts(&Pool::ALL)).min(rest / parts(&others))
     }
 
-    /// Returns the size of a pool in bytes.
-    pub(crate) fn pool_size(&self, pool: Pool) -> usize {
-        let setting = pool.setting(&self.flow_control);
-        let is_default = setting == pool.setting(&FlowControlConfig::default());
-        match self.memory_budget.filter(|_| is_default) {
-            Some(sum) if pool.holds_frames() => (self.part_size(sum) * pool.parts()).max(self.frame_pool_size()),
-            Some(sum) => self.part_size(sum) * pool.parts(),
-            None if pool == Pool::StreamReaders => {
-                let calls = self.rpc.max_pending_calls.saturating_add(self.rpc.max_handlers_per_peer);
-                let streams = calls.max(self.max_streams_per_peer()).min(1 << 16);
-                setting.max(2 * streams * READER_COST)
-            }
-            None => setting,
-        }
-    }
-
-    /// Lowers the unchanged budgets per peer to their usual shares of the pools of [`Config::memory_budget`].
-    pub(crate) fn with_scaled_budgets(mut self) -> Self {
-        if self.memory_budget.is_none() {
-            return self;
-        }
-        let defaults = FlowControlConfig::default();
-        let scale = |value: usize, default: usize, pool: Pool| {
-            if value == default { self.scaled(default, pool) } else { value }
-        };
-        let flow = &self.flow_control;
-        let windows = scale(flow.window_budget_per_peer, defaults.window_budget_per_peer, Pool::MailboxWindows);
-        let large =
-            scale(flow.large_message_budget_per_peer, defaults.large_message_budget_per_peer, Pool::LargeMessages);
-        let quic =
-            scale(self.quic.send_window as usize, QuicConfig::default().send_window as usize, Pool::ReceiveWindows);
-        self.flow_control.window_budget_per_peer = windows;
-        self.flow_control.large_message_budget_per_peer = large;
-        if quic < self.quic.send_window as usize {
-            self.quic.send_window = quic.max(MIB) as u32;
-        }
-        self
-    }
-
-    /// Returns `window_budget_per_peer` and `large_message_budget_per_peer` for the messages of a peer.
-    /// [`Config::memory_budget`] does not lower them for shared credit, which has a reserve for readers that wait.
-    pub(crate) fn credit_per_peer(&self, is_shared: bool) -> (usize, usize) {
-        let limit = |value: usize, default: usize, pool: Pool| {
-            let is_scaled = self.memory_budget.is_some() && value == self.scaled(default, pool);
-            if is_shared && is_scaled { default } else { value }
-        };
-        let flow = &self.flow_control;
-        let defaults = FlowControlConfig::default();
-        let windows = limit(flow.window_budget_per_peer, defaults.window_budget_per_peer, Pool::MailboxWindows);
-        let large =
-            limit(flow.large_message_budget_per_peer, defaults.large_message_budget_per_peer, Pool::LargeMessages);
-        (windows, large)
-    }
-
-    /// Returns the memory for this node's own bursts of messages that wait for credit, in bytes. Dials have
-    /// the same amount. Like send buffers, it is no part of [`Config::memory_budget`].
-    pub(crate) fn burst_memory(&self) -> usize {
-        self.pool_size(Pool::SentData).max(64 * MIB)
-    }
-
-    /// Returns the memory for the readers of the streams of queues, feeds and watches, in bytes. One address gets half of it.
-    /// It is no part of [`Config::memory_budget`], whose smallest value has no space for hundreds of queues.
-    pub(crate) fn library_reader_memory(&self) -> usize {
-        self.max_library_streams().saturating_mul(2 * READER_COST).max(self.pool_size(Pool::StreamReaders))
-    }
-
-    /// Returns whether another broadcast without a waiting sender may wait for a dial, behind these numbers of bytes.
-    pub(crate) fn may_queue_for_dial(&self, of_peer: usize, of_node: usize) -> bool {
-        let flow = &self.flow_control;
-        of_peer / 2 < flow.send_buffer_size || of_peer < flow.mailbox_capacity_bytes && of_node < self.burst_memory()
-    }
-
-    /// Returns the usual share of one peer in a pool, for a setting with this default.
-    fn scaled(&self, default: usize, pool: Pool) -> usize {
-        let peers = pool.setting(&FlowControlConfig::default()) / default;
-        default.min(self.pool_size(pool) / peers)
+    /// Returns the size of a pool within a sum, in bytes.
+    pub(super) fn share_of(&self, sum: usize, pool: Pool) -> usize {
+        let share = self.part_size(sum) * pool.parts();
+        if pool.holds_frames() { share.max(self.frame_pool_size()) } else { share }
     }
 
     pub(super) fn validate_memory_budget(&self) -> Result<(), ConfigError> {
@@ -188,13 +116,14 @@ impl Config {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::config::Limits;
 
     fn config(sum: usize, max_message_size: usize) -> Config {
         Config { memory_budget: Some(sum), max_message_size, ..Config::default() }
     }
 
     fn sum(config: &Config) -> usize {
-        Pool::ALL.into_iter().map(|pool| config.pool_size(pool)).sum()
+        Pool::ALL.into_iter().map(|pool| Limits::resolve(config).pool(pool)).sum()
     }
 
     #[test]
@@ -209,7 +138,7 @@ mod tests {
             assert_eq!(cells[1].replace(' ', ""), format!("{pool:?}").to_lowercase());
             assert_eq!(
                 cells[4..7],
-                [&format!("{} MiB", defaults.pool_size(pool) / MIB), setting, &pool.parts().to_string()]
+                [&format!("{} MiB", Limits::resolve(&defaults).pool(pool) / MIB), setting, &pool.parts().to_string()]
             );
         }
         assert!(rows.next().unwrap().contains(&format!("**{:.1} GiB**", sum(&defaults) as f64 / (1 << 30) as f64)));
@@ -241,7 +170,10 @@ mod tests {
         config.flow_control.large_message_budget = 16 * MIB;
         config.flow_control.window_budget_per_peer = 5 * MIB;
         assert_eq!(config.validate(), Ok(()));
-        assert_eq!([Pool::LargeFrames, Pool::MailboxWindows].map(|pool| config.pool_size(pool)), [16 * MIB, 8 * MIB]);
+        assert_eq!(
+            [Pool::LargeFrames, Pool::MailboxWindows].map(|pool| Limits::resolve(&config).pool(pool)),
+            [16 * MIB, 8 * MIB]
+        );
         assert_eq!(config.with_scaled_budgets().flow_control.window_budget_per_peer, 5 * MIB);
     }
 }

@@ -21,11 +21,11 @@ fn grouped_limits_follow_raised_plain_fields() {
         config.max_sessions = 1 << 20;
     });
     assert_eq!(config.validate(), Ok(()));
-    assert_eq!((config.quic_idle_timeout(), config.max_known_peers()), (LONGEST.mul_f64(1.5), 1 << 20));
+    assert_eq!((config.quic_idle_timeout(), Limits::resolve(&config).known_peers), (LONGEST.mul_f64(1.5), 1 << 20));
 
     let default = Config::default();
     assert_eq!(default.quic_idle_timeout(), default.quic.idle_timeout);
-    assert_eq!(default.max_known_peers(), default.connection.max_known_peers);
+    assert_eq!(Limits::resolve(&default).known_peers, default.connection.max_known_peers);
 }
 
 #[test]

@@ -20,7 +20,7 @@ use super::reachability::Reachability;
 use super::relay::RelayConnections;
 use super::sessions::PendingConnects;
 use super::trust::TrustState;
-use crate::config::Config;
+use crate::config::{Config, Limits};
 use crate::control::directory;
 use crate::event_log::{EventLog, PacketCounters, RECENT_EVENTS, target};
 use crate::id::{ClusterName, NodeId, RAISE_DECODED};
@@ -28,7 +28,7 @@ use crate::proto::balance::Balancer;
 use crate::proto::membership::{Member, MemberState, Profile};
 use crate::proto::node::{self, Setup};
 use crate::proto::relay::Relay;
-use crate::proto::sessions::Limits;
+use crate::proto::sessions;
 use crate::session::traffic::CallCounters;
 use crate::shared::addresses::KnownAddresses;
 use crate::shared::dials::DialQueues;
@@ -97,17 +97,18 @@ pub(crate) fn start(start: NodeParts) -> Arc<Shared> {
     } = start;
     RAISE_DECODED.get_or_init(|| raise_decoded);
     let (commands, inbox) = mpsc::unbounded_channel();
-    let limits = Limits {
+    let limits = Limits::resolve(&config);
+    let session_limits = sessions::Limits {
         min_backoff: config.connection.min_backoff,
         max_backoff: config.connection.max_backoff,
         max_peers: config.max_sessions,
-        max_remembered: config.max_known_peers(),
+        max_remembered: limits.known_peers,
     };
     let has_fallback = purpose == Purpose::Session && !config.role.is_restricted() && endpoint.has_fallback();
     let setup = Setup {
         id: id.clone(),
         fingerprint: tls.generation_key(),
-        limits,
+        limits: session_limits,
         profile: Profile { addresses: addresses.clone(), flags, metadata: Bytes::new() },
         params: (&config).into(),
         directory: directory::setup(&config, &directory, flags),
@@ -132,11 +133,11 @@ pub(crate) fn start(start: NodeParts) -> Arc<Shared> {
     #[cfg(feature = "tunnel")]
     let (tunnels, tunnel_commands) = tunnel_role.new_state(&endpoint);
     let shared = Arc::new(Shared {
-        sessions: SessionTable::new(&config),
+        sessions: SessionTable::new(&config, &limits),
         dials: DialQueues::default(),
         mailboxes: Mailboxes::default(),
         waiting_broadcasts: Arc::default(),
-        methods: Methods::new(&config),
+        methods: Methods::new(limits.calls),
         pending_replies: PendingReplies::new(config.rpc.max_pending_calls),
         counters: CallCounters::default(),
         protocol_stats: Mutex::default(),
@@ -163,6 +164,7 @@ pub(crate) fn start(start: NodeParts) -> Arc<Shared> {
         #[cfg(feature = "guests")]
         guests,
         config,
+        limits,
         cluster,
         endpoint: Mutex::new(Some(endpoint)),
         tls,

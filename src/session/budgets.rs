@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 
-use crate::config::Config;
 use crate::config::budgets::{FRAME_OVERHEAD, Pool};
+use crate::config::{Config, Limits};
 use crate::id::Source;
 use crate::proto::flow::CreditPool;
 use crate::proto::sessions::SessionId;
@@ -36,7 +36,7 @@ pub(crate) struct NodeBudgets {
     pub(crate) unread: Arc<MemoryBudget>,
     pub(crate) windows: Arc<MemoryBudget>,
     sent: Arc<MemoryBudget>,
-    /// See [`Config::burst_memory`].
+    /// See [`Limits::burst_memory`].
     pub(crate) bursts: Arc<MemoryBudget>,
     pub(crate) schemas: Arc<MemoryBudget>,
     pub(crate) directory: Arc<MemoryBudget>,
@@ -45,10 +45,10 @@ pub(crate) struct NodeBudgets {
 }
 
 impl NodeBudgets {
-    pub(crate) fn new(config: &Config) -> Arc<Self> {
+    pub(crate) fn new(config: &Config, limits: &Limits) -> Arc<Self> {
         let max_frame = config.max_message_size + MAX_OVERHEAD;
-        let credit = |pool| config.pool_size(pool) as u64;
-        let budget = |pool, largest| MemoryBudget::new(config.pool_size(pool), largest);
+        let credit = |pool| limits.pool(pool) as u64;
+        let budget = |pool, largest| MemoryBudget::new(limits.pool(pool), largest);
         let pool = CreditPool::new(credit(Pool::MailboxWindows), credit(Pool::LargeMessages));
         Arc::new(Self {
             credit: Mutex::new(pool.with_space_for(max_frame as u64)),
@@ -57,13 +57,13 @@ impl NodeBudgets {
             large_requests: budget(Pool::LargeRequests, config.max_message_size),
             readers: budget(Pool::StreamReaders, 0),
             library_requests: budget(Pool::LargeRequests, config.max_message_size),
-            library_readers: MemoryBudget::new(config.library_reader_memory(), 0),
+            library_readers: MemoryBudget::new(limits.library_reader_memory, 0),
             large_frames: budget(Pool::LargeFrames, max_frame),
             small_frames: budget(Pool::SmallFrames, BUDGET_STEP),
             unread: budget(Pool::WaitingData, max_frame.min(config.quic.stream_window as usize)),
             windows: budget(Pool::ReceiveWindows, 0),
             sent: budget(Pool::SentData, 0),
-            bursts: MemoryBudget::new(config.burst_memory(), 0),
+            bursts: MemoryBudget::new(limits.burst_memory, 0),
             schemas: budget(Pool::Declarations, MAX_DECLARATION),
             directory: budget(Pool::DirectoryFrames, BUDGET_STEP),
             stream_window: config.quic.stream_window,

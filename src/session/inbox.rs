@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use crate::config::{Config, FlowControlConfig};
+use crate::config::{Config, Limits};
 use crate::proto::flow::{FlowReceiver, InboundLimits, SharedReceiver, per_flow};
 use crate::proto::monitor::{DownReason, MonitorId};
 use crate::proto::sessions::SessionId;
@@ -14,18 +14,14 @@ use crate::util::budget::MemoryShare;
 use crate::wire::credit::MailboxLimits;
 use crate::wire::{Capabilities, Capability, Schema};
 
-/// Default number of mailboxes to which a session with shared credit may send. No node has more group memberships.
-const MAX_SHARED_FLOWS: usize = 1 << 20;
-
-/// Returns the limits for peers with shared credit. A lowered window and a changed number of mailboxes keep their meaning.
-pub(crate) fn mailbox_limits(config: &Config) -> MailboxLimits {
-    let flow = &config.flow_control;
-    let defaults = FlowControlConfig::default();
-    let messages = if flow.initial_window < defaults.initial_window { 0 } else { config.mailbox_capacity };
-    let has_default_flows = flow.max_mailboxes_per_peer == defaults.max_mailboxes_per_peer;
-    let flows = if has_default_flows { MAX_SHARED_FLOWS } else { flow.max_mailboxes_per_peer };
-    let bytes = flow.mailbox_capacity_bytes.min(flow.max_window);
-    MailboxLimits { messages: messages as u64, bytes: bytes as u64, flows: flows as u32 }
+impl From<&Limits> for MailboxLimits {
+    fn from(limits: &Limits) -> Self {
+        Self {
+            messages: limits.mailbox_messages as u64,
+            bytes: limits.mailbox_size as u64,
+            flows: limits.shared.flows as u32,
+        }
+    }
 }
 
 /// Received messages that wait for earlier ones, and the credit of the peer.
@@ -60,21 +56,27 @@ pub(crate) enum Gap {
 }
 
 impl Inbox {
-    pub(crate) fn new(id: SessionId, config: &Config, peer: Capabilities, early_memory: MemoryShare) -> Self {
+    pub(crate) fn new(
+        id: SessionId,
+        config: &Config,
+        limits: &Limits,
+        peer: Capabilities,
+        early_memory: MemoryShare,
+    ) -> Self {
         let shares_credit = peer.has(Capability::SharedCredit);
-        let (max_windows, max_large) = config.credit_per_peer(shares_credit);
-        let limits = InboundLimits {
+        let credit = if shares_credit { limits.shared } else { limits.per_flow };
+        let inbound = InboundLimits {
             window: config.flow_control.initial_window as u64,
             max_window: config.flow_control.max_window as u64,
-            max_flows: config.flow_control.max_mailboxes_per_peer,
+            max_flows: credit.flows,
             max_message: config.max_message_size as u64,
-            max_windows: max_windows as u64,
-            max_large: max_large as u64,
+            max_windows: credit.window_budget as u64,
+            max_large: credit.large_message_budget as u64,
         };
         let flows = if shares_credit {
-            FlowReceiver::Shared(SharedReceiver::new(id.0, limits, mailbox_limits(config)))
+            FlowReceiver::Shared(SharedReceiver::new(id.0, inbound, limits.into()))
         } else {
-            FlowReceiver::PerFlow(Box::new(per_flow::Receiver::new(id.0, limits)))
+            FlowReceiver::PerFlow(Box::new(per_flow::Receiver::new(id.0, inbound)))
         };
         Self {
             flows,
@@ -185,7 +187,8 @@ mod tests {
 
     fn inbox() -> Inbox {
         let memory = MemoryBudget::new(1 << 20, 0).empty_share(IpAddr::from([10, 0, 0, 1]).into());
-        Inbox::new(SessionId(1), &Config::default(), Capabilities::OWN, memory)
+        let config = Config::default();
+        Inbox::new(SessionId(1), &config, &Limits::resolve(&config), Capabilities::OWN, memory)
     }
 
     fn defer(inbox: &mut Inbox, number: u64, monitor: u64) -> Option<DownReason> {

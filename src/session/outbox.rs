@@ -18,7 +18,7 @@ use self::broadcast::{BlockedBroadcast, Broadcasts, Framing};
 use self::directory::DirectoryBuffer;
 use self::held::{HeldMemory, Hold};
 use self::skips::Leftover;
-use crate::config::{Config, FlowControlConfig};
+use crate::config::{Config, Limits};
 use crate::error::DisconnectReason;
 use crate::proto::flow::{
     self, BlockedSendId, Buffer, FlowSender, MESSAGE_OVERHEAD, SendRequest, SendResult, SizeClass,
@@ -213,7 +213,7 @@ pub(crate) struct Outbox {
 }
 
 impl Outbox {
-    pub(crate) fn new(config: &Config, peer: &VerifiedPeer, budgets: &NodeBudgets) -> Self {
+    pub(crate) fn new(config: &Config, limits: &Limits, peer: &VerifiedPeer, budgets: &NodeBudgets) -> Self {
         let mut flows = FlowSender::new(
             peer.initial_window.into(),
             peer.max_flows as usize,
@@ -235,7 +235,6 @@ impl Outbox {
         } else {
             0
         };
-        let may_hold_more = config.flow_control.send_buffer_size >= FlowControlConfig::default().send_buffer_size;
         Self {
             large_from: config.flow_control.large_message_size,
             max_batch: if peer.capabilities.has(Capability::Batches) {
@@ -262,7 +261,7 @@ impl Outbox {
             control: None,
             directory: DirectoryBuffer::default(),
             directory_memory: budgets.directory.empty_share(peer.source),
-            held: HeldMemory::new(held, may_hold_more.then(|| budgets.bursts.empty_share(peer.source))),
+            held: HeldMemory::new(held, limits.holds_bursts.then(|| budgets.bursts.empty_share(peer.source))),
             is_flushing: false,
             blocked: BlockedSends::default(),
             is_closing: false,

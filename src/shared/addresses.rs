@@ -53,7 +53,7 @@ impl Shared {
     pub(crate) fn set_resolved(&self, peer: &NodeName, addresses: &[SocketAddr]) {
         let mut resolved = lock(&self.addresses_of_peers.resolved);
         resolved.remove(peer);
-        if resolved.len() >= self.config.max_known_peers() {
+        if resolved.len() >= self.limits.known_peers {
             resolved.pop_first();
         }
         resolved.insert(peer.clone(), addresses.iter().copied().take(MAX_ADDRESSES).collect());
@@ -79,7 +79,7 @@ impl Shared {
         }
         last.retain(|name, known| *known != address && name != peer);
         if matches!(peer.host_name(), HostName::Dns(_)) {
-            if last.len() >= self.config.max_known_peers() {
+            if last.len() >= self.limits.known_peers {
                 last.pop_first();
             }
             last.insert(peer.clone(), address);
@@ -96,7 +96,7 @@ impl Shared {
     pub(crate) fn remember_addresses(&self, node: &NodeName, addresses: &[SocketAddr]) {
         let mut advertised = lock(&self.addresses_of_peers.advertised);
         advertised.remove(node);
-        if advertised.len() >= self.config.max_known_peers() {
+        if advertised.len() >= self.limits.known_peers {
             advertised.pop_first();
         }
         advertised.insert(node.clone(), addresses.to_vec());
@@ -126,7 +126,7 @@ impl Shared {
     /// Adds addresses at which a node was reached, or which it advertises.
     pub(crate) fn add_addresses(&self, name: &NodeName, addresses: impl Iterator<Item = SocketAddr>) {
         let mut advertised = lock(&self.addresses_of_peers.advertised);
-        if !advertised.contains_key(name) && advertised.len() >= self.config.max_known_peers() {
+        if !advertised.contains_key(name) && advertised.len() >= self.limits.known_peers {
             advertised.pop_first();
         }
         let known = advertised.entry(name.clone()).or_default();

@@ -203,7 +203,7 @@ impl Shared {
         let queue = state.queue(self, peer);
         if message.mode.patience().is_some() && queue.is_unreachable() {
             self.skip(mailboxes, Fate::NotConnected, fates, &mut queue.later);
-        } else if cost > 0 && !self.config.may_queue_for_dial(queue.cost, of_node) {
+        } else if cost > 0 && !self.may_queue_for_dial(queue.cost, of_node) {
             self.skip(mailboxes, Fate::Full, fates, &mut queue.later);
         } else {
             let message = GroupMessage { is_admitted: message.mode != Mode::Confirmed, ..message.clone() };
@@ -215,6 +215,13 @@ impl Shared {
             );
         }
         state.start_dial(self, peer);
+    }
+
+    /// Returns whether another broadcast without a waiting sender may wait for a dial, behind these numbers of bytes.
+    fn may_queue_for_dial(&self, of_peer: usize, of_node: usize) -> bool {
+        let flow = &self.config.flow_control;
+        of_peer / 2 < flow.send_buffer_size
+            || of_peer < flow.mailbox_capacity_bytes && of_node < self.limits.burst_memory
     }
 
     /// Returns false if there is no open session with the name of the peer.

@@ -18,7 +18,7 @@ use self::casts::Casts;
 pub(crate) use self::dispatch::{call_local, cast_local, serve, stream_local};
 pub(crate) use self::responder::Responder;
 pub(crate) use self::supervise::{catch_panic, supervise};
-use crate::config::Config;
+use crate::config::CallLimits;
 use crate::session::calls::items::CallKind;
 use crate::session::handlers::{CallState, HandlerLimits};
 use crate::session::schemas::TypeInfo;
@@ -150,12 +150,12 @@ impl std::fmt::Debug for Methods {
 }
 
 impl Methods {
-    pub(crate) fn new(config: &Config) -> Self {
+    pub(crate) fn new(limits: CallLimits) -> Self {
         Self {
             served: RwLock::default(),
             stopped: Mutex::default(),
             next: AtomicU64::new(0),
-            load: HandlerLimits::of_node(config),
+            load: HandlerLimits::new(limits),
             running: Default::default(),
             idle: LazyNotify::default(),
             is_released: AtomicBool::new(false),

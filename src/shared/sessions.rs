@@ -9,7 +9,7 @@ use tokio::time::{Instant, timeout};
 
 use super::Shared;
 use super::commands::{PingAnswer, SessionCommand};
-use crate::config::Config;
+use crate::config::{Config, Limits};
 use crate::error::{ConnectError, DisconnectReason};
 use crate::id::NodeName;
 use crate::proto::flow::NoticeRequest;
@@ -31,11 +31,11 @@ pub(crate) struct SessionTable {
 }
 
 impl SessionTable {
-    pub(crate) fn new(config: &Config) -> Self {
+    pub(crate) fn new(config: &Config, limits: &Limits) -> Self {
         Self {
             by_peer: RwLock::default(),
             totals: SessionTotals::default(),
-            budgets: NodeBudgets::new(config),
+            budgets: NodeBudgets::new(config, limits),
             requested: Mutex::default(),
         }
     }
@@ -86,7 +86,7 @@ impl Shared {
     /// Creates a session with a peer.
     pub(crate) fn new_session(self: &Arc<Self>, id: SessionId, peer: &VerifiedPeer) -> Arc<Session> {
         let node: Weak<Self> = Arc::downgrade(self);
-        Session::new(id, peer, &self.config, &self.sessions.budgets, node)
+        Session::new(id, peer, &self.config, &self.limits, &self.sessions.budgets, node)
     }
 
     /// Ends a session, and notifies monitors and mailboxes.

@@ -6,7 +6,7 @@ use distribute::node::{DisconnectReason, SessionChange};
 use distribute::rpc::MailboxCall;
 use distribute::trace::{TraceContext, TraceId};
 use distribute::{
-    ActorContext, Address, CallContext, Cookie, Group, Message, Method, Name, Node, ReplyTo, Restart, Topic,
+    ActorContext, Address, CallContext, Config, Cookie, Group, Message, Method, Name, Node, ReplyTo, Restart, Topic,
 };
 use kit::log::Log;
 use kit::{Sessions, World, config_without_probes, down, ip, millis, next, retype, secs};
@@ -587,4 +587,18 @@ async fn transfer_logs_few_changes_of_its_windows() {
         let changes = log.with_message("window changed").iter().filter(|line| line.field("window") == window).count();
         assert!((1..20).contains(&changes), "{}", log.text());
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn raised_setting_that_lowers_a_limit_is_logged_with_its_remedy() {
+    let (log, _guard) = Log::capture(Level::WARN);
+    let world = World::new(1);
+    let mut config = Config::default();
+    config.max_handlers = 8192;
+    world.builder("warned", 1).config(config.clone()).start().await.unwrap();
+    config.rpc.max_streams = Some(8192);
+    world.builder("explicit", 2).config(config).start().await.unwrap();
+    let line = log.only("raised setting lowers a limit");
+    let fields = ["setting", "from", "to", "remedy"].map(|name| line.field(name));
+    assert_eq!(fields, ["max_handlers", "32768", "8192", "set rpc.max_streams"]);
 }

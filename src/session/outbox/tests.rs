@@ -33,7 +33,8 @@ fn outbox(capabilities: u64) -> Outbox {
         purpose: Purpose::Session,
     };
     let config = Config::with(|config| config.quic.message_streams = 1);
-    Outbox::new(&config, &peer, &NodeBudgets::new(&config))
+    let limits = Limits::resolve(&config);
+    Outbox::new(&config, &limits, &peer, &NodeBudgets::new(&config, &limits))
 }
 
 fn send(outbox: &mut Outbox, mark: u8, wait: bool) -> Result<Sent, SendRejection> {

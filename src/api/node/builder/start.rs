@@ -17,7 +17,7 @@ use crate::api::registry::{self, ConflictPolicy, NameFilter};
 use crate::api::stats;
 #[cfg(feature = "macros")]
 use crate::api::{inspect, manage};
-use crate::config::{Config, Role};
+use crate::config::{Config, LoweredLimit, Role};
 #[cfg(feature = "tunnel")]
 use crate::connection::tunnel::TunnelRole;
 use crate::control;
@@ -119,6 +119,9 @@ fn check(builder: NodeBuilder) -> Result<(BindOptions, RunOptions), StartError> 
     }
     if builder.allow_list.as_ref().is_some_and(|list| list.len() > MAX_ALLOW_LIST_LEN) {
         return Err(StartError::LimitReached { what: "allowed nodes", max: MAX_ALLOW_LIST_LEN });
+    }
+    for LoweredLimit { setting, from, to, remedy } in builder.config.lowered_limits() {
+        tracing::warn!(target: target::NODE, setting, from, to, remedy, "raised setting lowers a limit");
     }
     let mut config = Config { role: identity.role(), ..builder.config.with_scaled_budgets() };
     if config.role.is_restricted() {
