@@ -28,6 +28,7 @@ pub(crate) mod per_flow;
 mod pool;
 pub(crate) mod receiver;
 pub(crate) mod sender;
+pub(crate) mod stall;
 #[cfg(test)]
 mod tests;
 

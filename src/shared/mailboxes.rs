@@ -212,7 +212,7 @@ impl Mailboxes {
             if let Some(sender) = lock(&open.senders).get_mut(&session) {
                 sender.wants_notice = true;
             }
-            open.inbox.core().owes_notice.store(true, Ordering::Release);
+            open.inbox.core().request_notice();
             if request.wakes_reader {
                 readers.extend(open.inbox.waiting_reader());
             }

@@ -64,6 +64,17 @@ impl Room {
         skipped
     }
 
+    /// Returns the longest time that one message has waited. No member may be skipped.
+    async fn longest_wait(&self, numbers: Range<u32>, size: usize) -> Duration {
+        let mut longest = Duration::ZERO;
+        for number in numbers {
+            let start = Instant::now();
+            assert_eq!(self.send(number, size).await.skipped(), []);
+            longest = longest.max(start.elapsed());
+        }
+        longest
+    }
+
     fn skipped(&self) -> u64 {
         self.nodes[0].stats().traffic.skipped
     }
@@ -120,7 +131,6 @@ async fn loop_sends_20_000_messages_per_second_on_a_long_path() {
 async fn member_is_skipped_only_if_its_pauses_exceed_the_patience() {
     for node in [0, 1] {
         let room = Room::new(2, small_mailboxes()).await;
-        // Credit returns only after 15 of these messages.
         let reader = spawn_reader(room.join(node).await, 2 * CAPACITY, millis(990));
         assert_eq!(room.send_many(0..2 * CAPACITY, SIZE).await, 0);
         reader.await.unwrap();
@@ -482,5 +492,50 @@ async fn large_message_is_not_delayed_by_the_later_ones_to_its_mailbox() {
         for number in 0..6 {
             assert_eq!(within(secs(5), next(&mut member)).await, (number, 0));
         }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn sender_moves_at_the_pace_of_a_slow_member() {
+    for node in [0, 1] {
+        for pause in [20, 400, 900].map(millis) {
+            let room = Room::new(2, config_without_probes()).await;
+            let _reader = spawn_reader(room.join(node).await, u32::MAX, pause);
+            let start = Instant::now();
+            let longest = room.longest_wait(0..1024 + 20, 40).await;
+            assert!(longest <= pause + millis(200), "node {node}, {pause:?}: {longest:?}");
+            assert!(start.elapsed() >= 19 * pause);
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn broadcasts_behind_the_backlog_of_another_node_fill_a_mailbox_twice() {
+    const BACKLOG: u32 = 100;
+    for node in [0, 1] {
+        let room = Room::new(3, small_mailboxes()).await;
+        let member = room.join(node).await;
+        kit::send_all(&member.address().bind(&room.nodes[2]), (0..BACKLOG).map(|it| value(it, 4))).await.unwrap();
+        sleep(secs(1)).await;
+        let end = BACKLOG + 2 * CAPACITY;
+        let reader = spawn_reader(member, end + 5, millis(700));
+        assert!(room.longest_wait(BACKLOG..end, SIZE).await < secs(2));
+        assert!(room.longest_wait(end..end + 1, SIZE).await > secs(10));
+        assert!(room.longest_wait(end + 1..end + 5, SIZE).await < secs(2));
+        reader.await.unwrap();
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn long_message_does_not_wait_until_many_short_ones_are_read() {
+    for node in [0, 1] {
+        let mut config = small_mailboxes();
+        config.flow_control.mailbox_capacity_bytes = 40 * SIZE;
+        let room = Room::new(2, config).await;
+        let reader = spawn_reader(room.join(node).await, CAPACITY + 5, millis(400));
+        room.send_many(0..CAPACITY, SIZE).await;
+        assert!(room.longest_wait(CAPACITY..CAPACITY + 1, 30 * SIZE).await < secs(2));
+        assert!(room.longest_wait(CAPACITY + 1..CAPACITY + 5, SIZE).await < secs(2));
+        reader.await.unwrap();
     }
 }

@@ -56,7 +56,8 @@ impl Groups {
 /// # Slow members
 /// A member that makes progress within the [patience](Self::patience) receives all messages, and the slowest one sets the
 /// pace. Progress is any message that its mailbox reads, or data that arrives while the path is the limit. On a node before
-/// version 0.1.3, a mailbox must read 16 KiB to show progress.
+/// version 0.1.3, a mailbox must read 16 KiB to show progress. If the progress makes no space within the patience, the
+/// message enters the full mailbox, up to twice its capacity.
 ///
 /// A full member without progress is skipped until it has read its whole backlog. So are the members on a node that does
 /// not respond. A dial has [`connect_timeout`](crate::Config::connect_timeout); after its failure, the node is skipped

@@ -115,6 +115,9 @@ impl Outbox {
                 next = Some(deadline);
             }
         }
+        for mailbox in fates.waiting() {
+            self.flows.admit_overdue(mailbox, patience.selected, now, &mut self.flow_outputs);
+        }
         self.settle();
         next
     }

@@ -49,7 +49,7 @@ pub(crate) struct Queue<T> {
 #[derive(Debug)]
 pub(crate) struct QueueCore {
     pub(crate) senders: LocalSenders,
-    pub(super) owes_notice: AtomicBool,
+    owes_notice: AtomicBool,
     pub(crate) kind: fn() -> TypeInfo,
     /// Number of messages that were read. Only the reader writes it.
     read: CachePadded<AtomicU64>,
@@ -113,7 +113,12 @@ impl QueueCore {
         }
     }
 
-    /// Returns true once after a session has asked for a notice of the reader.
+    /// Asks the reader to return its credit with the next message, and to notify the sessions that wait for that.
+    pub(crate) fn request_notice(&self) {
+        self.owes_notice.store(true, Ordering::Release);
+    }
+
+    /// Returns true once after a sender has asked for a notice of the reader.
     #[inline]
     pub(crate) fn take_owed_notice(&self) -> bool {
         self.owes_notice.load(Ordering::Relaxed) && self.owes_notice.swap(false, Ordering::AcqRel)

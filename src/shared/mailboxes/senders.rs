@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::{Semaphore, TryAcquireError};
 
 use crate::config::Config;
+use crate::proto::flow::stall::{MAX_OVERFILL, Stall};
 use crate::session::fates::{Fate, Fates};
 use crate::session::mailbox_calls::ReceivedCall;
 use crate::trace::TraceContext;
@@ -71,6 +72,9 @@ struct State {
     progress: Option<(u64, Instant)>,
     /// Broadcasts with at most this patience skip the mailbox, until it has read this number of messages.
     skip: Option<(Duration, u64)>,
+    stall: Stall,
+    /// Bytes by which overdue messages exceed the capacity.
+    excess: usize,
 }
 
 pub(crate) struct LocalSenders {
@@ -205,7 +209,9 @@ impl LocalSenders {
     /// Releases the space of messages that were read.
     pub(crate) fn make_room(&self, queue: &dyn Any, room: usize) {
         let mut state = lock(&self.state);
-        self.room.add_permits(room);
+        let repaid = room.min(state.excess);
+        state.excess -= repaid;
+        self.room.add_permits(room - repaid);
         if !state.line.is_empty() {
             self.advance(&mut state, queue, 0);
             self.unlock(state);
@@ -241,6 +247,20 @@ impl LocalSenders {
         state.progress.take_if(|(before, _)| *before != read || is_empty);
         let (_, since) = *state.progress.get_or_insert((read, now));
         state.skip.is_none_or(|(used_up, _)| used_up < patience).then(|| since + patience)
+    }
+
+    /// Lets the first waiting message exceed the capacity, if it is [overdue](crate::proto::flow::stall).
+    pub(crate) fn admit_overdue(&self, queue: &dyn Any, patience: Duration, now: Instant) {
+        let mut state = lock(&self.state);
+        let Some(((ticket, first), (_, read_at))) = state.line.first().zip(state.progress) else { return };
+        let lacking = (first.delivery.place.room as usize).saturating_sub(self.room.available_permits());
+        let fits = lacking <= (MAX_OVERFILL as usize - 1) * self.bytes - state.excess;
+        if state.stall.is_overdue(ticket, read_at, patience, now) && fits {
+            state.excess += lacking;
+            self.room.add_permits(lacking);
+            self.advance(&mut state, queue, 0);
+            self.unlock(state);
+        }
     }
 
     /// Lets broadcasts with at most this patience skip the mailbox, until it has read this number of messages.

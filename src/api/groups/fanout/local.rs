@@ -22,6 +22,8 @@ struct InLine {
     mailbox: u64,
     queue: Arc<dyn MailboxSink>,
     ticket: u64,
+    /// False until the first check. A fast reader returns a whole batch of space before the second one.
+    has_waited: bool,
 }
 
 /// Values that all members of one broadcast use.
@@ -79,7 +81,7 @@ impl Copier<'_> {
         let copy = std::mem::replace(&mut self.copy, next);
         let waiter = Waiter::Broadcast { fates: fates.clone(), mailbox };
         let ticket = queue.core().senders.join(&*queue, Box::new(copy), size, self.delivery(), waiter);
-        InLine { mailbox, queue, ticket }
+        InLine { mailbox, queue, ticket, has_waited: false }
     }
 }
 
@@ -123,13 +125,17 @@ impl LocalWaits {
         now: Instant,
     ) -> Option<Instant> {
         let mut next = None;
-        self.0.retain(|in_line| {
-            let InLine { queue, .. } = in_line;
+        self.0.retain_mut(|in_line| {
+            if std::mem::replace(&mut in_line.has_waited, true) {
+                in_line.queue.core().request_notice();
+            }
+            let InLine { queue, .. } = &*in_line;
             let senders = &queue.core().senders;
             let deadline = senders.deadline(patience, queue.read(), now).filter(|deadline| now < *deadline);
             if deadline.is_none() && in_line.withdraw(shared, fates) {
                 senders.start_skipping(patience, queue.arrived());
             }
+            senders.admit_overdue(&**queue, patience, now);
             next = next.into_iter().chain(deadline).min();
             deadline.is_some()
         });

@@ -21,7 +21,7 @@ use crate::util::sync::lock;
 use crate::wire::{Cause, DecodeFailure, Explanation, ReplyFailure, Schema};
 
 /// Capacity is returned to senders in batches: to senders on this node after this fraction of the capacity was read,
-/// and to a peer after this number of bytes.
+/// and to a peer after this number of bytes. A sender that has waited for a while asks for a notice, which ends the batch.
 const RETURN_FRACTION: usize = 16;
 const RETURN_THRESHOLD: u64 = 16 * 1024;
 
@@ -108,10 +108,15 @@ impl Reader {
         }
     }
 
+    /// Counts a message whose credit is part of `unreturned`.
     #[inline]
-    fn count_read(&self, queue: &QueueCore) {
+    fn count_read(&mut self, queue: &QueueCore, is_credit_due: bool) {
         queue.count_read();
-        if queue.take_owed_notice() {
+        let owes_notice = queue.take_owed_notice();
+        if is_credit_due || owes_notice {
+            self.return_credit(queue);
+        }
+        if owes_notice {
             self.shared.mailboxes.give_notice(self.serial, false);
         }
     }
@@ -130,13 +135,10 @@ impl Reader {
             Some(call) => is_withdrawn = call.is_withdrawn(),
             None => {}
         }
-        self.count_read(queue);
         self.missed.add(place.missed.into());
         self.unreturned.room += place.room as usize;
         let capacity = self.shared.config.flow_control.mailbox_capacity_bytes;
-        if is_last_entry || self.unreturned.room >= capacity / RETURN_FRACTION {
-            self.return_credit(queue);
-        }
+        self.count_read(queue, is_last_entry || self.unreturned.room >= capacity / RETURN_FRACTION);
         !is_withdrawn
     }
 
@@ -179,12 +181,9 @@ impl Reader {
             self.return_credit(queue);
             self.unreturned.to = Some(from);
         }
-        self.count_read(queue);
         self.unreturned.messages += 1;
         self.unreturned.cost += cost(body.len());
-        if is_last || self.unreturned.cost >= RETURN_THRESHOLD {
-            self.return_credit(queue);
-        }
+        self.count_read(queue, is_last || self.unreturned.cost >= RETURN_THRESHOLD);
         Some(body)
     }
 

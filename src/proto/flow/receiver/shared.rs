@@ -368,11 +368,13 @@ fn check_reader<T>(shared: &mut SharedState, mailbox: u64, flow: &mut Flow<T>, r
         // The path was not the limit.
         flow.blocked_at = None;
     }
-    let is_wanted = progress.is_asked || reader.is_late() || before.is_late();
+    let is_asked = progress.is_asked;
+    let is_wanted = is_asked || reader.is_late() || before.is_late();
     if is_wanted && (reader != before || flow.has_unreported_reads()) {
         shared.report(mailbox, flow, reader);
     }
-    if !has_read || lacks_memory {
+    // A slow reader would otherwise keep the credit for which its sender waits.
+    if !has_read || is_asked {
         shared.request_notice(mailbox, flow);
     }
     !is_quiet || reader != ReaderState::Stopped && !flow.is_read()

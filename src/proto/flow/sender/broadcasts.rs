@@ -119,6 +119,29 @@ impl<T> FlowSender<T> {
         }
     }
 
+    /// Lets the first blocked message exceed the capacity of its mailbox, if it is [overdue](crate::proto::flow::stall).
+    pub(crate) fn admit_overdue(
+        &mut self,
+        mailbox: u64,
+        patience: Duration,
+        now: Instant,
+        outputs: &mut Vec<Output<T>>,
+    ) {
+        let Credit::Shared(balance) = &self.commons.credit else { return };
+        let Some(flow) = self.flows.get_mut(&mailbox) else { return };
+        let Some((ticket, cost)) = flow.waiting.first().map(|(ticket, it)| (ticket, it.request.cost())) else { return };
+        if flow.has_window(&self.commons, cost) {
+            return;
+        }
+        // A reader that stays behind causes no further reports.
+        let read_at =
+            if flow.report.reader == ReaderState::Behind { now } else { *flow.progress_at.get_or_insert(now) };
+        if flow.stall.is_overdue(ticket, read_at, patience, now) && flow.may_overfill(balance) {
+            let limit = flow.sent + cost;
+            self.overfill(mailbox, limit, outputs);
+        }
+    }
+
     /// Lets broadcasts with at most this patience skip a mailbox, until it has read the accepted messages and `promised`
     /// further ones.
     pub(crate) fn start_skipping(

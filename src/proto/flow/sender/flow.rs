@@ -8,6 +8,7 @@ use super::requests::{Output, SendRequest};
 use crate::proto::flow::MESSAGE_OVERHEAD;
 use crate::proto::flow::buffer::{SendBuffer, SizeClass, Usage};
 use crate::proto::flow::per_flow::Grants;
+use crate::proto::flow::stall::{MAX_OVERFILL, Stall};
 use crate::util::line::Line;
 use crate::wire::credit::{ReadReport, ReaderState, Tier};
 
@@ -105,6 +106,7 @@ pub(in crate::proto::flow) struct SendFlow<T> {
     /// Time of the last sign of progress. `None` stands for the time at which it is next needed.
     pub(in crate::proto::flow) progress_at: Option<Instant>,
     pub(super) skip: Option<Skip>,
+    pub(super) stall: Stall,
 }
 
 impl<T> SendFlow<T> {
@@ -125,6 +127,7 @@ impl<T> SendFlow<T> {
             announced: 0,
             progress_at: None,
             skip: None,
+            stall: Stall::default(),
         }
     }
 
@@ -157,6 +160,13 @@ impl<T> SendFlow<T> {
         let fits =
             messages <= capacity.messages && self.unread() + cost <= capacity.bytes + messages * MESSAGE_OVERHEAD;
         fits || messages == 1
+    }
+
+    /// Returns whether the unread messages are below [`MAX_OVERFILL`] times their usual limit.
+    pub(super) fn may_overfill(&self, balance: &Balance) -> bool {
+        let messages = (self.next_number - self.report.messages) / MAX_OVERFILL;
+        let cost = self.unread() / MAX_OVERFILL;
+        cost < self.report.window || messages < balance.capacity.messages && cost < balance.capacity.bytes
     }
 
     #[inline]
