@@ -19,7 +19,6 @@ use crate::session::fates::{Fate, LazyFates, Whereabouts};
 use crate::session::inbox::Inbox;
 use crate::session::outbox::broadcast::GroupMessage;
 use crate::session::outbox::{OutgoingMessage, Sent, StartedWait};
-use crate::util::clock::now;
 use crate::util::sync::lock;
 use crate::wire::credit::CreditDemand;
 use crate::wire::{Capability, CloseCode, DecodeFailure, Schema, TraceContext};
@@ -138,7 +137,7 @@ impl Messages<'_> {
             }
             if !is_acceptable {
                 outbox.miss(mailboxes, Fate::Rejected, fates);
-            } else if message.mode.patience().is_some() && outbox.skipped_until.is_some_and(|until| now() < until) {
+            } else if message.mode.patience().is_some() && outbox.is_unreachable {
                 outbox.miss(mailboxes, Fate::NotConnected, fates);
             } else if let Some(ticket) = outbox.broadcast(message, mailboxes, fates)
                 && let Some(fates) = fates

@@ -9,7 +9,6 @@ pub(crate) mod skips;
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
-use std::time::Instant;
 
 use bytes::Bytes;
 use tokio::sync::oneshot;
@@ -183,8 +182,8 @@ pub(crate) struct Outbox {
     pub(crate) full: u64,
     /// Broadcast messages that were not sent, or may have been lost.
     pub(crate) skipped: u64,
-    /// End of the time in which patient broadcasts skip the peer, because its dial has taken too long.
-    pub(crate) skipped_until: Option<Instant>,
+    /// Whether patient broadcasts skip the peer, because its dial has taken too long.
+    pub(crate) is_unreachable: bool,
     framing: Framing,
     accepts_shapes: bool,
     is_strict: bool,
@@ -248,7 +247,7 @@ impl Outbox {
             sent: MessageStats::default(),
             full: 0,
             skipped: 0,
-            skipped_until: None,
+            is_unreachable: false,
             framing,
             accepts_shapes: peer.capabilities.has(Capability::Shapes),
             is_strict: config.strict_names,

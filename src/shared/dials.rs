@@ -4,13 +4,14 @@
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
-use std::time::Instant;
 
 use bytes::Bytes;
 use tokio::sync::{Notify, oneshot};
+use tokio::time::timeout;
 
 use super::Shared;
 use crate::error::DisconnectReason;
+use crate::event_log::target;
 use crate::id::NodeId;
 use crate::proto::flow::{BroadcastCounts, MESSAGE_OVERHEAD};
 use crate::session::Session;
@@ -18,8 +19,7 @@ use crate::session::blocked::{SendOutcome, SendRejection};
 use crate::session::fates::{Fate, Fates, LazyFates, Whereabouts};
 use crate::session::mailbox_calls::OutgoingCall;
 use crate::session::outbox::broadcast::{GroupMessage, Mode};
-use crate::session::outbox::{Body, OutgoingMessage};
-use crate::util::clock::now;
+use crate::session::outbox::{Body, Outbox, OutgoingMessage};
 use crate::util::line::Line;
 use crate::util::sync::lock;
 use crate::wire::membership::MemberState;
@@ -68,13 +68,17 @@ struct PeerQueue {
     cost: usize,
     /// Id of the task that dials for the broadcasts.
     dial: Option<u64>,
-    /// End of the time in which patient broadcasts skip the peer, because it was not reached.
-    skipped_until: Option<Instant>,
+    /// Present while patient broadcasts skip the peer: the id of the task that [dials it again](redial).
+    redial: Option<u64>,
 }
 
 impl PeerQueue {
     fn is_unreachable(&self) -> bool {
-        self.skipped_until.is_some_and(|until| now() < until)
+        self.redial.is_some()
+    }
+
+    fn is_active(&self) -> bool {
+        !self.line.is_empty() || self.dial.is_some() || self.redial.is_some()
     }
 
     /// Returns the counts that precede the first entry behind a ticket.
@@ -100,7 +104,7 @@ struct State {
 impl State {
     fn queue(&mut self, shared: &Shared, peer: &NodeId) -> &mut PeerQueue {
         if self.peers.len() >= MIN_PRUNED.max(2 * self.kept) {
-            self.peers.retain(|peer, queue| !queue.line.is_empty() || queue.dial.is_some() || shared.may_return(peer));
+            self.peers.retain(|peer, queue| queue.is_active() || shared.may_return(peer));
             self.kept = self.peers.len();
         }
         self.peers.entry(peer.clone()).or_default()
@@ -129,6 +133,15 @@ impl State {
         counts.merge(earlier);
         if let Queued::Broadcast { mailboxes, fates, .. } = queued {
             shared.skip(&mailboxes, Fate::NotConnected, &fates, counts);
+        }
+    }
+
+    fn start_skipping(&mut self, shared: &Arc<Shared>, peer: &NodeId) {
+        self.last_ticket += 1;
+        let id = self.last_ticket;
+        if *self.queue(shared, peer).redial.get_or_insert(id) == id {
+            tracing::debug!(target: target::MESSAGE, %peer, "broadcasts skip an unreachable node");
+            shared.runtime.spawn(redial(shared.clone(), peer.clone(), id));
         }
     }
 
@@ -288,7 +301,7 @@ impl Shared {
         let queue = state.queue(self, peer);
         queue.counts_behind(0).merge(leftover.counts);
         if reason == DisconnectReason::ConnectionLost {
-            queue.skipped_until = Some(self.end_of_skipping());
+            state.start_skipping(self, peer);
         }
         for (broadcast, mailboxes) in leftover.unsent {
             let queued =
@@ -298,21 +311,19 @@ impl Shared {
         }
     }
 
-    /// Lets patient broadcasts skip a peer for a while, or until it is connected.
-    pub(crate) fn mark_unreachable(&self, peer: &NodeId) {
-        let until = self.end_of_skipping();
+    /// Lets patient broadcasts skip a peer until it is connected.
+    pub(crate) fn mark_unreachable(self: &Arc<Self>, peer: &NodeId) {
         let mut state = lock(&self.dials.state);
-        match self.open_session(peer.name()).filter(|session| session.peer == *peer) {
-            Some(session) => {
-                session.with_outbox(|outbox| outbox.skipped_until = (!outbox.is_connected()).then_some(until))
-            }
-            None => state.queue(self, peer).skipped_until = Some(until),
+        if let Some(session) = self.open_session_with(peer)
+            && !session.with_outbox(Outbox::mark_unreachable)
+        {
+            return;
         }
+        state.start_skipping(self, peer);
     }
 
-    /// A skipped broadcast starts another dial, whose failure extends this time.
-    fn end_of_skipping(&self) -> Instant {
-        now() + 2 * self.config.connect_timeout
+    fn open_session_with(&self, peer: &NodeId) -> Option<Arc<Session>> {
+        self.open_session(peer.name()).filter(|session| session.peer == *peer)
     }
 
     /// Waits for the dials of accepted broadcasts, unless an earlier dial of their peer has failed.
@@ -356,14 +367,36 @@ async fn dial(shared: Arc<Shared>, peer: NodeId, id: u64) {
         let mut state = lock(&shared.dials.state);
         shared.dials.dial_ended.notify_waiters();
         let Some(queue) = state.peers.get_mut(&peer).filter(|queue| queue.dial == Some(id)) else { return };
-        queue.skipped_until = Some(shared.end_of_skipping());
         let (failed, later): (Vec<_>, Vec<_>) = queue.broadcasts().partition(|ticket| *ticket <= last_ticket);
         queue.dial.take_if(|_| later.is_empty());
+        state.start_skipping(&shared, &peer);
         for ticket in failed {
             state.withdraw(&shared, &peer, ticket);
         }
         if later.is_empty() {
             return;
         }
+    }
+}
+
+/// Dials a skipped peer until it is connected or dead. Otherwise it would miss the first broadcast after its outage.
+async fn redial(shared: Arc<Shared>, peer: NodeId, id: u64) {
+    let is_current = |queue: &PeerQueue| queue.redial == Some(id);
+    loop {
+        let is_closing = timeout(shared.config.connect_timeout, shared.closing()).await.is_ok();
+        if is_closing || !lock(&shared.dials.state).peers.get(&peer).is_some_and(is_current) {
+            return;
+        }
+        let member = shared.members.member(peer.name()).filter(|member| member.id == peer);
+        let is_alive = member.is_some_and(|member| matches!(member.state, MemberState::Alive | MemberState::Suspect));
+        if !is_alive || shared.connect(peer.name(), false).await.is_ok() {
+            break;
+        }
+    }
+    let mut state = lock(&shared.dials.state);
+    let Some(queue) = state.peers.get_mut(&peer).filter(|queue| is_current(queue)) else { return };
+    queue.redial = None;
+    if let Some(session) = shared.open_session_with(&peer) {
+        session.with_outbox(|outbox| outbox.is_unreachable = false);
     }
 }

@@ -539,3 +539,27 @@ async fn long_message_does_not_wait_until_many_short_ones_are_read() {
         reader.await.unwrap();
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn unreachable_node_is_skipped_until_a_dial_succeeds() {
+    for is_idle in [false, true] {
+        let room = Room::new(2, small_mailboxes()).await;
+        let mut member = room.join(1).await;
+        if is_idle {
+            room.wait_for_idle_close().await;
+        }
+        room.world.network.cut(ip(1), ip(2));
+        room.send(0, 4).await;
+        for number in 1..5 {
+            sleep(secs(30)).await;
+            let report = within(RTT, room.send(number, 4)).await;
+            assert_eq!(report.skipped(), [(member.id(), Delivery::NotConnected)]);
+        }
+        // The dial of the last broadcast fails too.
+        sleep(secs(30)).await;
+        room.world.network.heal_all();
+        sleep(secs(15)).await;
+        assert_eq!(room.send(5, 4).await.accepted(), 1);
+        assert_eq!(next(&mut member).await, (5, 5));
+    }
+}

@@ -61,7 +61,7 @@ impl Groups {
 ///
 /// A full member without progress is skipped until it has read its whole backlog. So are the members on a node that does
 /// not respond. A dial has [`connect_timeout`](crate::Config::connect_timeout); after its failure, the node is skipped
-/// while further dials run. An actor skips its own full mailbox at once.
+/// until a dial in the background succeeds. An actor skips its own full mailbox at once.
 ///
 /// Skips appear in the [`SendAllReport`], in [`TrafficStats::skipped`](crate::stats::TrafficStats::skipped), and in
 /// [`Mailbox::take_missed`](crate::Mailbox::take_missed) of the member.

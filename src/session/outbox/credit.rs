@@ -69,13 +69,15 @@ impl Outbox {
     }
 
     pub(crate) fn set_connected(&mut self, is_connected: bool) {
-        self.skipped_until = None;
+        self.is_unreachable = false;
         self.flows.set_connected(is_connected, &mut self.flow_outputs);
         self.settle();
     }
 
-    pub(crate) fn is_connected(&self) -> bool {
-        self.flows.is_connected()
+    /// Lets patient broadcasts skip the peer. Returns false if it is connected.
+    pub(crate) fn mark_unreachable(&mut self) -> bool {
+        self.is_unreachable = !self.flows.is_connected();
+        self.is_unreachable
     }
 
     pub(crate) fn on_max_data(&mut self, limit: CreditLimit) {

@@ -1,5 +1,6 @@
 //! The wait of a broadcast for the members on another node.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crate::id::NodeId;
@@ -29,7 +30,7 @@ impl RemoteWait {
     /// Skips the members that have used up the patience. Returns the time at which the next one will.
     pub(super) fn skip_stopped(
         &mut self,
-        shared: &Shared,
+        shared: &Arc<Shared>,
         node: &NodeId,
         fates: &Fates,
         patience: Duration,
