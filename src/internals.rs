@@ -21,6 +21,7 @@ use crate::proto::flow::{
 use crate::proto::registry::{NameChangeReason, NameOwner};
 use crate::proto::replication::ChangeCause;
 use crate::shared::method_stats::{MethodCounters, Verdict};
+use crate::views::groups::GroupMember;
 use crate::wire::batch::{MAX_BATCH_SIZE, MessageWriter};
 use crate::wire::{FrameReader, MessageHeader, MessageStreamFrame};
 
@@ -33,7 +34,8 @@ pub mod membership {
 pub fn set_member<M: Message>(node: &Node, group: &Group<M>, member: &Mailbox<M>) {
     let group = group.name().into();
     let tag = schema::<M>().tag.into();
-    node.shared().groups.apply("", group, member.id(), tag, 1, ChangeCause::Written);
+    let member = GroupMember { group, mailbox: member.id(), tag, count: 1 };
+    node.shared().groups.apply("", member, ChangeCause::Written, |_, _| {});
 }
 
 /// Returns a function that does the work which the statistics of a method add to each call.

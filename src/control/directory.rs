@@ -22,6 +22,7 @@ use crate::shared::Shared;
 use crate::shared::commands::DirectoryCommand;
 use crate::shared::resolvers::Resolvers;
 use crate::util::clock::now;
+use crate::views::groups::GroupMember;
 use crate::wire::directory::monitor::MailboxEnd;
 use crate::wire::directory::{DirectoryFrame, Text};
 use crate::wire::{CloseCode, NodeFlags};
@@ -155,7 +156,8 @@ impl NodeTask {
                 }
             }
             Output::Member { scope, group, mailbox_id, tag, count, cause } => {
-                self.shared.groups.apply(&scope, group, mailbox_id, tag, count, cause);
+                let member = GroupMember { group, mailbox: mailbox_id, tag, count };
+                self.shared.groups.apply(&scope, member, cause, |member, missed| self.shared.add_gap(member, missed));
             }
             Output::Ready => self.shared.names.set_ready(),
             Output::Violation { peer } => {

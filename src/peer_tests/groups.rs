@@ -12,6 +12,7 @@ use crate::names::Group;
 use crate::proto::replication::ChangeCause;
 use crate::session::fates::Fate;
 use crate::session::outbox::broadcast::{GroupMessage, MAX_PENDING_BROADCASTS, Mode};
+use crate::views::groups::GroupMember;
 use crate::wire::{BroadcastFrame, CloseCode, ControlFrame, MessageStreamFrame, StreamKind};
 
 const NUMBERS: Group<u64> = Group::new("numbers");
@@ -33,7 +34,8 @@ impl Message for Part {
 fn add_remote_members<M: Message>(node: &Node, group: &Group<M>, members: impl IntoIterator<Item = MailboxId>) {
     for mailbox_id in members {
         let tag = schema::<M>().tag.into();
-        node.shared().groups.apply("", group.name().into(), mailbox_id, tag, 1, ChangeCause::Written);
+        let member = GroupMember { group: group.name().into(), mailbox: mailbox_id, tag, count: 1 };
+        node.shared().groups.apply("", member, ChangeCause::Written, |_, _| {});
     }
 }
 

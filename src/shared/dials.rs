@@ -12,7 +12,7 @@ use tokio::time::timeout;
 use super::Shared;
 use crate::error::DisconnectReason;
 use crate::event_log::target;
-use crate::id::NodeId;
+use crate::id::{MailboxId, NodeId};
 use crate::proto::flow::{BroadcastCounts, MESSAGE_OVERHEAD};
 use crate::session::Session;
 use crate::session::blocked::{SendOutcome, SendRejection};
@@ -103,7 +103,7 @@ struct State {
 
 impl State {
     fn queue(&mut self, shared: &Shared, peer: &NodeId) -> &mut PeerQueue {
-        if self.peers.len() >= MIN_PRUNED.max(2 * self.kept) {
+        if self.peers.len() >= MIN_PRUNED.max(2 * self.kept) && !self.peers.contains_key(peer) {
             self.peers.retain(|peer, queue| queue.is_active() || shared.may_return(peer));
             self.kept = self.peers.len();
         }
@@ -178,7 +178,9 @@ impl Shared {
     pub(crate) fn may_return(&self, peer: &NodeId) -> bool {
         let is_member =
             self.members.member(peer.name()).is_some_and(|it| it.id == *peer && it.state != MemberState::Left);
-        is_member || self.session(peer.name()).is_some_and(|session| session.peer == *peer)
+        is_member
+            || self.groups.is_absent(peer)
+            || self.session(peer.name()).is_some_and(|session| session.peer == *peer)
     }
 
     /// Queues a message for the next session. Fails with the session if there is an open one.
@@ -261,6 +263,17 @@ impl Shared {
         }
         self.sessions.totals.count_skipped(mailboxes.len());
         fates.set(mailboxes, fate);
+    }
+
+    /// Counts broadcasts that were not addressed to a member. Its next message announces them.
+    pub(crate) fn add_gap(&self, member: &MailboxId, missed: u64) {
+        let mut counts = BroadcastCounts::default();
+        counts.add(member.serial(), missed);
+        let mut state = lock(&self.dials.state);
+        match self.open_session_with(member.node()) {
+            Some(session) => session.with_outbox(|outbox| outbox.add_earlier(counts)),
+            None => state.queue(self, member.node()).later.merge(counts),
+        }
     }
 
     /// Removes a message or broadcast. It may have left the queue already.

@@ -3,6 +3,7 @@
 //! Joins and leaves of this node's own mailboxes are applied here at once and sent to the node task under the same
 //! lock, so that they reach other nodes in the same order. Changes of other nodes come from the node task.
 
+mod absences;
 mod zones;
 
 use std::borrow::Cow;
@@ -12,10 +13,12 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::time::Instant;
 
+use self::absences::{Absences, Gaps};
 use self::zones::{LocalMembers, Zones};
 use crate::id::{BySerial, MailboxId, NodeId};
 use crate::proto::node::directory::{Input, Withdrawal};
 use crate::proto::replication::ChangeCause;
+use crate::util::sync::lock;
 use crate::views::subscription::{Event, Queue, Subscribers};
 use crate::wire::directory::Text;
 
@@ -121,6 +124,8 @@ pub(crate) struct GroupView {
     /// The group that stands for the zone of this node.
     own_zone: OnceLock<Text>,
     state: RwLock<State>,
+    /// No other lock follows this one.
+    absences: Mutex<Absences>,
 }
 
 #[derive(Debug)]
@@ -134,6 +139,8 @@ struct State {
     withdrawal: Option<Withdrawal>,
     /// The withdrawn members of this node, by scope and group.
     withdrawn: BTreeMap<(Text, Text), GroupEntry>,
+    /// Lets most broadcasts avoid the lock of [`GroupView::absences`].
+    has_absences: bool,
     is_closed: bool,
 }
 
@@ -178,6 +185,7 @@ impl GroupView {
             joined,
             withdrawal: None,
             withdrawn: BTreeMap::new(),
+            has_absences: false,
             is_closed: false,
         };
         Self {
@@ -186,6 +194,7 @@ impl GroupView {
             memberships: AtomicUsize::new(0),
             own_zone: OnceLock::new(),
             state: RwLock::new(state),
+            absences: Mutex::default(),
         }
     }
 
@@ -198,15 +207,10 @@ impl GroupView {
     }
 
     /// Applies changes from the node task. Changes of this node's own mailboxes are already applied.
-    pub(crate) fn apply(
-        &self,
-        scope: &str,
-        group: Text,
-        mailbox_id: MailboxId,
-        tag: Text,
-        count: u32,
-        cause: ChangeCause,
-    ) {
+    ///
+    /// `on_gap` gets the number of broadcasts that a member has missed on a dead node, before the next one can address it.
+    pub(crate) fn apply(&self, scope: &str, member: GroupMember, cause: ChangeCause, on_gap: impl Fn(&MailboxId, u64)) {
+        let GroupMember { group, mailbox: mailbox_id, tag, count } = member;
         let mut state = self.write();
         // Only one generation of a name can be reachable, and another generation of this node's own name never is.
         if state.is_closed || state.own.name() == mailbox_id.node().name() {
@@ -220,7 +224,48 @@ impl GroupView {
             ChangeCause::Left => LeaveReason::NodeLeft,
             ChangeCause::Died => LeaveReason::NodeDead,
         };
-        state.set(self.event_capacity, scope, GroupMember { group, mailbox: mailbox_id, tag, count }, reason);
+        let member = GroupMember { group, mailbox: mailbox_id, tag, count };
+        for (mailbox, missed) in self.update_absences(&mut state, scope, &member, reason) {
+            if missed > 0 {
+                on_gap(&mailbox, missed);
+            }
+        }
+        state.set(self.event_capacity, scope, member, reason);
+    }
+
+    fn update_absences(&self, state: &mut State, scope: &str, member: &GroupMember, reason: LeaveReason) -> Gaps {
+        if !state.has_absences && reason != LeaveReason::NodeDead {
+            return Gaps::new();
+        }
+        let audience = |tag: &Text| [scope.into(), member.group.clone(), tag.clone()];
+        let mut absences = lock(&self.absences);
+        let gaps = match state.joined(scope, &member.group, &member.mailbox) {
+            Some(joined) if reason == LeaveReason::NodeDead => absences.begin(&member.mailbox, audience(&joined.tag)),
+            None if member.count > 0 => absences.end(&member.mailbox, audience(&member.tag)),
+            _ => Gaps::new(),
+        };
+        state.has_absences = !absences.is_empty();
+        gaps
+    }
+
+    /// Returns whether broadcasts are counted for members on this dead node.
+    pub(crate) fn is_absent(&self, node: &NodeId) -> bool {
+        lock(&self.absences).contains(node)
+    }
+
+    /// Like [`view`](Self::view), and counts a broadcast for the members on dead nodes. `except` has no duplicates.
+    pub(crate) fn start_broadcast(
+        &self,
+        scope: &str,
+        group: &str,
+        tag: &str,
+        except: &[MailboxId],
+    ) -> Option<Arc<GroupSnapshot>> {
+        let state = self.read();
+        if state.has_absences {
+            lock(&self.absences).count([scope, group, tag], except);
+        }
+        Some(state.scopes.get(scope)?.groups.get(group)?.snapshot())
     }
 
     /// Returns the members of a group, or `None` if it has none.

@@ -563,3 +563,28 @@ async fn unreachable_node_is_skipped_until_a_dial_succeeds() {
         assert_eq!(next(&mut member).await, (5, 5));
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn member_learns_of_the_broadcasts_while_its_node_was_considered_dead() {
+    // The second outage is longer than the time for which dead members are remembered.
+    for outage in [secs(20), secs(900)] {
+        let room = Room::new(2, Config::default()).await;
+        let groups = room.nodes[0].groups();
+        let mut member = room.join(1).await;
+        room.send(0, 4).await;
+        assert_eq!(next(&mut member).await, (0, 0));
+        room.world.network.cut(ip(1), ip(2));
+        room.send_many(1..3, 4).await;
+        until("the node is dead", || groups.count(ROOM) == 0).await;
+        room.send_many(3..6, 4).await;
+        sleep(outage).await;
+        groups.broadcast(ROOM, &value(6, 4)).await.unwrap();
+        groups.send_all(ROOM, &value(0, 4)).local().await.unwrap();
+        groups.send_all(ROOM, &value(0, 4)).except(&member).except(&member).await.unwrap();
+        room.world.network.heal_all();
+        room.nodes[0].connect(room.nodes[1].name()).await.unwrap();
+        until("the member returns", || groups.count(ROOM) == 1).await;
+        room.send_many(7..9, 4).await;
+        assert_eq!([next(&mut member).await, next(&mut member).await], [(7, 6), (8, 0)]);
+    }
+}

@@ -15,18 +15,14 @@ use kit::{millis, secs};
 use tokio::time::{Instant, sleep};
 
 use self::events::{Expected, Step};
-use self::ledger::Row::{self, Broadcasts, Outboxes};
+use self::ledger::Row::{self, Outboxes};
 use self::oracle::{RECOVERY, Run, STEADY_TIME};
 use self::site::{Layout, Site};
 
 /// The cells that still fail. A test also fails if one of its listed cells passes.
 const FAILING: &[(&str, &[Row])] = &[
-    // A member that was declared dead gets no report of its gap.
-    ("shop_is_offline_for_5_seconds", &[Broadcasts]),
-    ("shop_is_offline_for_20_seconds", &[Broadcasts]),
-    ("shop_is_offline_for_15_minutes", &[Broadcasts]),
-    // The same gap. A guest also stays at a gate that cannot serve it.
-    ("member_of_the_gate_is_cut_off", &[Broadcasts, Outboxes]),
+    // A guest stays at a gate that cannot serve it.
+    ("member_of_the_gate_is_cut_off", &[Outboxes]),
 ];
 
 /// Runs the application with an event, or without one.

@@ -66,14 +66,19 @@ impl Request {
         if groups.shared.is_closing() {
             return Err(SendError::Shutdown);
         }
-        let view = groups.view(group.name());
+        let schema = &kind().in_format(format).schema;
+        except.sort_unstable();
+        except.dedup();
+        let view = if only_local {
+            groups.view(group.name())
+        } else {
+            groups.shared.groups.start_broadcast(&groups.scope, group.name(), &schema.tag, &except)
+        };
         let mut fanout = Fanout { shared: groups.shared, mode, parts: Vec::new(), has_used_credit: false };
         let Some(view) = view else { return Ok(fanout) };
         let shared = &fanout.shared;
         let stream = group.name().bytes().fold(0_u64, |hash, byte| hash.wrapping_mul(31).wrapping_add(byte.into()));
-        let schema = &kind().in_format(format).schema;
         let message = GroupMessage { schema, trace: TraceContext::current(), body, stream, mode, is_admitted: false };
-        except.sort_unstable();
         let own = shared.with_id(|id| view.position_of(id));
         let nodes = if only_local { own.map_or(0..0, |own| own..own + 1) } else { 0..view.nodes.len() };
         for at in nodes {

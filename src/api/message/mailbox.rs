@@ -184,10 +184,11 @@ impl<M: Message> Mailbox<M> {
     ///
     /// A gap counts when the next message of its sending node is read. After each receive, the result is thus the number
     /// of that node's broadcasts that are missing directly before the message. They were
-    /// [skipped](crate::groups::SendAll#slow-members), or lost with a session.
+    /// [skipped](crate::groups::SendAll#slow-members), lost with a session, or sent while their sender considered this node dead.
     ///
-    /// Broadcasts do not count while their sender does not list the mailbox as a member, for example because it considers
-    /// this node dead. Nodes before version 0.1.3 report no gaps.
+    /// After an outage above [`dead_retention`](crate::config::MembershipConfig::dead_retention), or one of more than 1,024 nodes,
+    /// the size of a gap may be unknown. The result is then at least 1. Broadcasts do not count until their sender has received the
+    /// join of the mailbox. Senders of version 0.1.3 count none for a dead node, and earlier ones report no gaps.
     #[doc(alias = "lagged")]
     pub fn take_missed(&mut self) -> u64 {
         self.reader.missed.take()
