@@ -1,5 +1,7 @@
 //! Seeded searches for messages to many mailboxes.
 
+mod freshness;
+
 use std::future::{IntoFuture, poll_fn};
 use std::pin::Pin;
 use std::task::Poll;
