@@ -175,6 +175,13 @@ impl Traffic {
                 return Ok(json!(skipped));
             }
             ["join-unread"] => groups.join(SINKS, self.unread.insert(node.mailbox()))?,
+            // Reads one message of that mailbox, and returns the gap before it.
+            #[cfg(feature = "since-0-1-3")]
+            ["next-gap"] => {
+                let mailbox = self.unread.as_mut().ok_or("no mailbox")?;
+                mailbox.recv().await.ok_or("the node has stopped")?;
+                return Ok(json!(mailbox.take_missed()));
+            }
             // Closes that mailbox, and returns the number of its messages.
             ["close-unread"] => {
                 let mut mailbox = self.unread.take().ok_or("no mailbox")?;

@@ -144,6 +144,11 @@ impl Process {
         }
     }
 
+    /// Sends a signal, such as `STOP`, to the process.
+    pub(crate) fn signal(&self, signal: &str) {
+        output_of(Command::new("sh").arg("-c").arg(format!("kill -{signal} {}", self.child.id())));
+    }
+
     /// Shuts the node down, and checks that it has understood all input.
     #[track_caller]
     pub(crate) fn stop(self) {

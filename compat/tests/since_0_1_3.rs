@@ -1,6 +1,7 @@
 //! Feeds, queues, outboxes, guests and supervisors.
 
 mod before_0_1_4;
+mod gaps;
 
 use serde_json::{Value, json};
 
