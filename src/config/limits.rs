@@ -90,7 +90,7 @@ impl Setting {
 
 impl CallLimits {
     fn new(handlers: Setting, streams: Option<usize>, default_streams: usize, request_memory: usize) -> Self {
-        let streams = streams.or(handlers.changed()).unwrap_or(default_streams);
+        let streams = streams.or_else(|| handlers.changed()).unwrap_or(default_streams);
         Self {
             unary: handlers.value,
             system: handlers.value.max(handlers.default),

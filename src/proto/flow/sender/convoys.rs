@@ -1,6 +1,7 @@
 //! Convoys: the blocked recipients of a long broadcast wait for each other, so that they need only one more frame.
 //!
-//! Each of their readers makes space at another time, and would otherwise get its own copy of the body.
+//! Each of their readers makes space at another time, and would otherwise get its own copy of the body. The test
+//! `members_with_different_speeds_share_a_long_body` checks the saving.
 
 use std::collections::{BTreeMap, BTreeSet};
 

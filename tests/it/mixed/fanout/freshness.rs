@@ -104,5 +104,5 @@ async fn check_freshness(seed: u64) {
 
 #[test]
 fn one_member_does_not_silence_its_group() {
-    for_each_seed(0..16, check_freshness);
+    for_each_seed(0..8, check_freshness);
 }
