@@ -315,8 +315,8 @@ async fn pairs_of_a_large_cluster_find_relays() {
 async fn laptop_reaches_servers_on_a_lan_through_forwarded_ports() {
     for ports in [1, 3] {
         let world = world(36);
-        let private = |number| SocketAddr::from(([192, 168, 1, 10 + number], 4370));
-        let public = |number| SocketAddr::from((ip(1), 4370 + u16::from(number)));
+        let private = |number: u8| SocketAddr::from(([192, 168, 1, 10 + number], 4370));
+        let public = |number: u8| SocketAddr::from((ip(1), 4370 + u16::from(number)));
         let router = (1..=ports).fold(Nat::easy(), |nat, number| nat.forward(public(number).port(), private(number)));
         let lan = world.network.nat(ip(1), router);
         let server = |number| world.builder_on(&lan.host(private(number).ip()), "server").advertise(public(number));
