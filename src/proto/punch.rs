@@ -74,9 +74,7 @@ impl fmt::Display for RelayReason {
             Self::Disabled => "hole punching is off on this node",
             Self::HardNat => "the NAT of this node uses another port for each destination",
             Self::PeerHardNat => "the NAT of the peer uses another port for each destination",
-            Self::NoAddress => {
-                "this node has no route to an address of the peer, or the hole punching of the peer is off"
-            }
+            Self::NoAddress => "the peer has another IP version, or its hole punching is off",
             Self::PunchFailed => "a NAT or firewall dropped the direct packets",
             // The tool compares this text.
             Self::DialFailed => "direct dials fail",
