@@ -97,6 +97,9 @@ spec:
             # Voters need names that stay the same. The IP address of a pod changes with each update.
             - name: NODE_NAME
               value: shop@$(POD_NAME).$(DOMAIN)
+            # All addresses of the pod, of both IP versions.
+            - name: BIND_ADDRESS
+              value: "[::]:4370"
             - name: SEEDS
               value: gateway-nodes
             # A majority of the replicas, so that they become ready while one is missing.
