@@ -58,6 +58,7 @@ use crate::shared::lifecycle::Phase;
 use crate::shared::node_queue::IncomingPacket;
 use crate::util::clock::{now, sleep_until};
 use crate::util::sync::lock;
+use crate::util::tasks::SpawnBoxed;
 use crate::views::sessions::SessionChange;
 
 /// State of the node task.
@@ -117,8 +118,8 @@ impl NodeTask {
         mut commands: mpsc::UnboundedReceiver<Command>,
         mut packets: mpsc::Receiver<IncomingPacket>,
     ) {
-        let accepting = self.tasks.spawn(accept(self.shared.clone()));
-        self.tasks.spawn(trust::recheck_periodically(self.shared.clone()));
+        let accepting = self.tasks.spawn_boxed(accept(self.shared.clone()));
+        self.tasks.spawn_boxed(trust::recheck_periodically(self.shared.clone()));
         let mut stop_by = None;
         let mut deadline = None;
         self.drain_outputs();

@@ -8,3 +8,4 @@ pub(crate) mod handoff;
 pub(crate) mod line;
 pub(crate) mod random;
 pub(crate) mod sync;
+pub(crate) mod tasks;

@@ -14,6 +14,7 @@ use crate::proto::membership::{Member, MemberChange, MemberState};
 use crate::shared::commands::SetupFailure;
 use crate::transport::Incoming;
 use crate::util::clock::now;
+use crate::util::tasks::SpawnBoxed;
 
 /// Decides which incoming connections may start a handshake.
 #[derive(Debug)]
@@ -143,7 +144,7 @@ impl NodeTask {
         let connection = self.node.next_connection_id();
         let span = connection_span(connection, event_log::End::From(incoming.address()));
         let task = tracing::Instrument::instrument(establish::accept(self.shared.clone(), connection, incoming), span);
-        let task = self.tasks.spawn(task);
+        let task = self.tasks.spawn_boxed(task);
         let admitted = Some(Admitted { slot, from, is_validated });
         self.entries.insert(connection, ConnectionEntry { task: Some(task), admitted, ..ConnectionEntry::default() });
     }

@@ -6,12 +6,13 @@ use crate::proto::registry::{self, ConflictId, ConflictRequest};
 use crate::shared::commands::DirectoryCommand;
 use crate::shared::resolvers::{Conflict, resolve};
 use crate::util::sync::lock;
+use crate::util::tasks::SpawnBoxed;
 use crate::views::names::NameEntry;
 
 impl NodeTask {
     pub(crate) fn run_resolver(&mut self, id: ConflictId, conflict: ConflictRequest) {
         let shared = self.shared.clone();
-        self.tasks.spawn(async move {
+        self.tasks.spawn_boxed(async move {
             let ConflictRequest { scope, name, older, newer } = conflict;
             let [older, newer] = [older, newer].map(|owner| NameEntry::new(name.clone(), &owner));
             let conflict = Conflict { scope, name, older, newer };

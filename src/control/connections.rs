@@ -24,6 +24,7 @@ use crate::shared::Shared;
 use crate::shared::commands::{ConnectionCommand, EstablishedConnection, PingAnswer, SetupFailure};
 use crate::transport::connection::CloseReason;
 use crate::util::clock::now;
+use crate::util::tasks::SpawnBoxed;
 use crate::wire::membership::ShortId;
 use crate::wire::{CloseCode, Purpose};
 
@@ -63,7 +64,7 @@ impl NodeTask {
     }
 
     pub(super) fn spawn_dial(&mut self, connection: ConnectionId, dial: impl Future<Output = ()> + Send + 'static) {
-        let task = Some(self.tasks.spawn(dial));
+        let task = Some(self.tasks.spawn_boxed(dial));
         let dialled = Some(now());
         self.entries.insert(connection, ConnectionEntry { task, dialled, ..ConnectionEntry::default() });
     }
@@ -268,7 +269,7 @@ impl NodeTask {
             let established = entry.established.take()?;
             let is_relayed = established.connection.is_relayed();
             if is_relayed && let Some(endpoint) = self.shared.endpoint() {
-                self.tasks.spawn(endpoint.relayed_socket().clone().select_relay(established.connection.clone()));
+                self.tasks.spawn_boxed(endpoint.relayed_socket().clone().select_relay(established.connection.clone()));
             }
             if let Some(address) = established.observed_address.filter(|_| self.shared.flags.not_dialable) {
                 let observer = session.peer.name().clone();
@@ -320,7 +321,7 @@ impl NodeTask {
             let relays: Vec<_> = relays.filter(|relay| relay.address() == address).cloned().collect();
             let shared = self.shared.clone();
             let driver = driver.clone();
-            self.tasks.spawn(async move {
+            self.tasks.spawn_boxed(async move {
                 if has_restarted(&shared, &driver.session.peer, address, driver.counters).await {
                     for relay in &relays {
                         relay.close(CloseCode::LIVENESS_TIMEOUT, b"");
@@ -346,7 +347,7 @@ impl NodeTask {
         let rtt = driver.as_ref().map_or(Duration::ZERO, |driver| driver.path().rtt);
         let ping = driver.map(|driver| driver.ping());
         let shared = self.shared.clone();
-        self.tasks.spawn(async move {
+        self.tasks.spawn_boxed(async move {
             let config = &shared.config.connection;
             // The new generation waits for the result within its handshake.
             let limit = config.generation_check_timeout.max((rtt * 3 / 2).min(config.hello_timeout / 2));

@@ -10,6 +10,7 @@ use crate::session::Session;
 use crate::shared::commands::PathCommand;
 use crate::util::clock::now;
 use crate::util::sync::lock;
+use crate::util::tasks::SpawnBoxed;
 use crate::wire::CloseCode;
 
 impl NodeTask {
@@ -62,7 +63,7 @@ impl NodeTask {
         let replaced: Vec<_> = drivers.filter(|driver| driver.connection.is_relayed()).collect();
         for driver in replaced {
             let socket = endpoint.relayed_socket().clone();
-            self.tasks.spawn(socket.keep_shortcut(driver.connection.clone(), direct.connection.address()));
+            self.tasks.spawn_boxed(socket.keep_shortcut(driver.connection.clone(), direct.connection.address()));
         }
     }
 

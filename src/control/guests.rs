@@ -5,6 +5,7 @@ use std::time::Duration;
 use super::NodeTask;
 use crate::error::ConnectError;
 use crate::session::Session;
+use crate::util::tasks::SpawnBoxed;
 
 /// Time that casts may outlive a session, so that a guest can cast and then stop.
 const CAST_GRACE: Duration = Duration::from_secs(3);
@@ -25,7 +26,7 @@ impl NodeTask {
         if casts.is_empty() {
             return;
         }
-        self.tasks.spawn(async move {
+        self.tasks.spawn_boxed(async move {
             let _ = tokio::time::timeout(CAST_GRACE, gate.until_invalid(&grant)).await;
             casts.iter().for_each(|cast| cast.end());
         });

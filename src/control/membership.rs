@@ -12,6 +12,7 @@ use crate::proto::sessions;
 use crate::shared::commands::MemberCommand;
 use crate::shared::node_queue::{Content, IncomingPacket};
 use crate::util::clock::now;
+use crate::util::tasks::SpawnBoxed;
 use crate::views::sessions::SessionChange;
 use crate::wire::ControlFrame;
 use crate::wire::directory::is_elections;
@@ -113,7 +114,7 @@ impl NodeTask {
         }
         self.is_checking_superseded = true;
         let shared = self.shared.clone();
-        self.tasks.spawn(async move {
+        self.tasks.spawn_boxed(async move {
             if !crate::connection::establish::is_superseded(shared.clone()).await {
                 // The newer generation has ended, or never existed.
                 return shared.command(MemberCommand::NotSuperseded);

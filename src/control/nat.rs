@@ -14,6 +14,7 @@ use crate::session::Session;
 use crate::transport::relayed::detour::PathState;
 use crate::util::clock::now;
 use crate::util::sync::lock;
+use crate::util::tasks::SpawnBoxed;
 use crate::wire::ControlFrame;
 use crate::wire::membership::ShortId;
 
@@ -115,7 +116,7 @@ impl NodeTask {
             self.open_relay(relay, Some(ShortId::of(peer)), done.clone());
         }
         let Some(driver) = self.connection_to(peer) else { return };
-        self.tasks.spawn(async move {
+        self.tasks.spawn_boxed(async move {
             // QUIC repeats its packets less and less often.
             while opened.recv().await.is_some() {
                 driver.send_control(PING);

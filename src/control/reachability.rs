@@ -16,6 +16,7 @@ use crate::session::Session;
 use crate::shared::Shared;
 use crate::shared::commands::MemberCommand;
 use crate::util::clock::now;
+use crate::util::tasks::SpawnBoxed;
 use crate::views::members::Unreachable;
 use crate::wire::{ControlFrame, DialBackStatus};
 
@@ -81,7 +82,7 @@ impl NodeTask {
         }
         self.reachability.has_started = true;
         let shared = self.shared.clone();
-        self.tasks.spawn(async move {
+        self.tasks.spawn_boxed(async move {
             loop {
                 tokio::time::sleep(CHECK_INTERVAL).await;
                 shared.command(MemberCommand::CheckReachability);
@@ -112,7 +113,7 @@ impl NodeTask {
             return;
         }
         let shared = self.shared.clone();
-        self.tasks.spawn(async move {
+        self.tasks.spawn_boxed(async move {
             if let Some(status) = dial_back(&shared, member, driver.connection.address()).await {
                 driver.send_control(ControlFrame::DialBackResponse { status });
             }

@@ -19,6 +19,7 @@ use crate::shared::commands::{EstablishedConnection, RelayCommand, SetupFailure}
 use crate::transport::Connection;
 use crate::util::clock::now;
 use crate::util::sync::lock;
+use crate::util::tasks::SpawnBoxed;
 use crate::wire::membership::ShortId;
 use crate::wire::{CloseCode, ControlFrame, RelayStatus};
 
@@ -124,7 +125,7 @@ impl NodeTask {
         waiting.push(PendingRelay { peer, done });
         if waiting.len() == 1 {
             let connection = self.node.next_connection_id();
-            self.tasks.spawn(establish::dial_relay(self.shared.clone(), connection, relay));
+            self.tasks.spawn_boxed(establish::dial_relay(self.shared.clone(), connection, relay));
         }
     }
 
@@ -134,7 +135,7 @@ impl NodeTask {
         let Some(driver) = self.connection_to(to) else { return };
         self.refresh_address();
         let shared = self.shared.clone();
-        self.tasks.spawn(async move {
+        self.tasks.spawn_boxed(async move {
             let response = match (relay::open(&shared, &relays, None).await, response) {
                 (Err(_), ControlFrame::RelayResponse { from, to, .. }) => {
                     ControlFrame::RelayResponse { from, to, status: RelayStatus::Refused }
@@ -178,7 +179,7 @@ impl NodeTask {
                 socket.add_relay(relay.clone(), established.connection.clone());
                 waiting.iter().filter_map(|waiting| waiting.peer).for_each(|peer| socket.add_peer(relay, peer));
                 self.relays.open.insert(connection, RelayConnection::new(&established, true));
-                self.tasks.spawn(relay::receive(self.shared.clone(), connection, established));
+                self.tasks.spawn_boxed(relay::receive(self.shared.clone(), connection, established));
                 Ok(())
             }
             Err(error) => {
@@ -204,7 +205,7 @@ impl NodeTask {
         if is_in_use && !self.leaving.has_started() {
             let shared = self.shared.clone();
             let reopen_at = closed.opened + REOPEN_INTERVAL;
-            self.tasks.spawn(async move {
+            self.tasks.spawn_boxed(async move {
                 tokio::time::sleep_until(reopen_at.into()).await;
                 let _ = relay::open(&shared, std::slice::from_ref(closed.peer.name()), None).await;
             });
@@ -255,7 +256,7 @@ impl NodeTask {
         if let Some(surplus) = surplus.and_then(|surplus| self.relays.open.get(&ConnectionId(surplus))) {
             surplus.connection.close(CloseCode::LIMIT_REACHED, b"");
         }
-        self.tasks.spawn(relay::forward(self.shared.clone(), connection, established, ready));
+        self.tasks.spawn_boxed(relay::forward(self.shared.clone(), connection, established, ready));
     }
 
     #[cfg(feature = "tunnel")]
@@ -265,7 +266,7 @@ impl NodeTask {
         self.relays.open.insert(id, RelayConnection::new(established, false));
         let shared = self.shared.clone();
         let connection = established.connection.clone();
-        self.tasks.spawn(async move {
+        self.tasks.spawn_boxed(async move {
             let end = connection.closed().await;
             shared.command(crate::shared::commands::ConnectionCommand::Closed { connection: id, end });
         });

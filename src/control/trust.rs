@@ -23,6 +23,7 @@ use crate::shared::Shared;
 use crate::shared::commands::{EstablishedConnection, TrustCommand};
 use crate::transport::Connection;
 use crate::transport::tls::{Credentials, Expiry, Tls};
+use crate::util::tasks::SpawnBoxed;
 use crate::wire::CloseCode;
 
 /// Number of connections that are checked in one batch. Each takes some tenths of a millisecond.
@@ -204,7 +205,7 @@ impl NodeTask {
             }
         }
         let task = check_connections(self.shared.clone(), checks, closed, disconnected);
-        self.tasks.spawn(task);
+        self.tasks.spawn_boxed(task);
     }
 
     /// Disconnects a peer that is no longer trusted.
