@@ -59,6 +59,26 @@ async fn outbound_only_node_uses_the_address_in_its_name_while_the_host_has_it()
     UdpSocket::bind(laptop.local_addr()).unwrap();
 }
 
+#[tokio::test]
+#[cfg(feature = "slow")]
+async fn outbound_only_node_leaves_an_interface_that_is_down_or_unplugged() {
+    if !enter("host_networks::outbound_only_node_leaves_an_interface_that_is_down_or_unplugged") {
+        return;
+    }
+    let cookie = Cookie::generate();
+    let builder = |name| Node::builder(name).cookie(cookie.clone()).config(Config::wan());
+    configure("address add 192.0.2.1/32 dev lo");
+    configure("link add name cable type veth peer name switch");
+    configure("address add 192.0.2.9/32 dev cable");
+    configure("link set switch up");
+    let server = builder("s@192.0.2.1").start().await.unwrap();
+    let laptop = builder("l@192.0.2.9").outbound_only().join(server.name()).start().await.unwrap();
+    for (change, source) in [("cable down", "192.0.2.1"), ("cable up", "192.0.2.9"), ("switch down", "192.0.2.1")] {
+        configure(&format!("link set {change}"));
+        wait_for_source(&server, &laptop, source).await;
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn failure_to_send_is_in_the_error_the_log_and_the_health() {
     if !enter("host_networks::failure_to_send_is_in_the_error_the_log_and_the_health") {
@@ -133,6 +153,26 @@ async fn response_from_another_address_is_in_the_error_the_log_and_the_health() 
     assert_eq!(unnamed.unwrap_err(), error);
     assert_eq!(log.only("no direct path").field("error"), error.to_string());
     assert!(has_path_fault(&b));
+}
+
+#[tokio::test]
+#[cfg(feature = "slow")]
+async fn members_behind_such_proxies_communicate_through_a_third_one() {
+    let cookie = Cookie::generate();
+    let builder = |name: &str| Node::builder(name).cookie(cookie.clone()).config(Config::wan());
+    let third = builder("c@127.0.0.1:0").start().await.unwrap();
+    let container = async |name| {
+        let inside = kit::ports::reserve_address([127, 0, 0, 1]);
+        let proxy = Proxy::start(Source::Other, move |_| inside).await;
+        let builder = builder(&format!("{name}@{}", proxy.address)).bind(inside).join(third.name());
+        (builder.start().await.unwrap(), proxy)
+    };
+    let (a, _proxy) = container("a").await;
+    let (b, _proxy) = container("b").await;
+    b.handle(NOTHING, async |()| ()).unwrap();
+    within(secs(60), a.membership().wait_for_alive(3)).await.unwrap();
+    a.call(b.name(), NOTHING, ()).timeout(secs(60)).await.unwrap();
+    assert!(third.stats().relay.bytes_forwarded > 0);
 }
 
 #[tokio::test]

@@ -56,6 +56,26 @@ pub(crate) fn has_address(ip: IpAddr) -> bool {
     !connected.is_err_and(|error| matches!(error.kind(), AddrNotAvailable | InvalidInput | NetworkUnreachable))
 }
 
+/// Returns whether an address is only on interfaces that are down or unplugged. Linux keeps such an address, and sends
+/// packets from it through other interfaces, although no response can return.
+#[cfg(target_os = "linux")]
+pub(crate) fn is_disconnected(ip: IpAddr) -> bool {
+    use nix::net::if_::InterfaceFlags;
+    use nix::sys::socket::SockaddrStorage;
+    let is_same = |address: SockaddrStorage| match ip.to_canonical() {
+        IpAddr::V4(ip) => address.as_sockaddr_in().is_some_and(|address| address.ip() == ip),
+        IpAddr::V6(ip) => address.as_sockaddr_in6().is_some_and(|address| address.ip() == ip),
+    };
+    let Ok(interfaces) = nix::ifaddrs::getifaddrs() else { return false };
+    let mut owners = interfaces.filter(|interface| interface.address.is_some_and(is_same)).peekable();
+    owners.peek().is_some() && owners.all(|interface| !interface.flags.contains(InterfaceFlags::IFF_RUNNING))
+}
+
+#[cfg(not(target_os = "linux"))]
+pub(crate) fn is_disconnected(_: IpAddr) -> bool {
+    false
+}
+
 /// Returns the error of the routing table for packets from `own` to `peer`. It does not show a firewall.
 pub(crate) fn refusal(own: IpAddr, peer: SocketAddr) -> Option<io::Error> {
     use io::ErrorKind::{AddrNotAvailable, HostUnreachable, NetworkDown, NetworkUnreachable};

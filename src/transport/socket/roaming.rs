@@ -15,7 +15,7 @@ use quinn::udp::{RecvMeta, Transmit};
 use quinn::{AsyncUdpSocket, UdpPoller};
 use tokio::time::{Interval, MissedTickBehavior};
 
-use crate::transport::path::route::{has_address, unspecified};
+use crate::transport::path::route::{has_address, is_disconnected, unspecified};
 use crate::util::sync::lock;
 
 /// Time between two checks whether the host has the home address.
@@ -53,7 +53,7 @@ impl RoamingSocket {
     /// Selects the socket for the present addresses of the host. After an error, the selection stays.
     fn follow_host(&self) -> io::Result<()> {
         let ip = self.home_address.ip();
-        let is_home = has_address(ip);
+        let is_home = has_address(ip) && !is_disconnected(ip);
         let (slot, address) =
             if is_home { (&self.home, self.home_address) } else { (&self.away, (unspecified(ip), 0).into()) };
         if slot.get().is_none() {
