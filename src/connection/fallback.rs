@@ -11,8 +11,8 @@ use crate::shared::commands::{ConnectionCommand, PathCommand, SetupFailure};
 use crate::transport::Connection;
 use crate::util::clock::now;
 
-/// A connection is unresponsive after this time and [`SILENT_ROUND_TRIPS`] without an acknowledgement. QUIC has repeated
-/// its packets several times by then.
+/// A connection is unresponsive after this time and [`SILENT_ROUND_TRIPS`] without acknowledgements for most of its data.
+/// QUIC has repeated its packets several times by then.
 const MIN_SILENCE: Duration = Duration::from_millis(750);
 const SILENT_ROUND_TRIPS: u32 = 4;
 
@@ -20,8 +20,8 @@ const SILENT_ROUND_TRIPS: u32 = 4;
 const MAX_DIAL_TIME: Duration = Duration::from_secs(10);
 
 pub(super) fn is_unresponsive(connection: &Connection) -> bool {
-    let Some(since) = connection.silent_since() else { return false };
-    since + MIN_SILENCE + SILENT_ROUND_TRIPS * connection.path().rtt <= now()
+    let Some(duration) = connection.failure_duration(now()) else { return false };
+    duration >= MIN_SILENCE + SILENT_ROUND_TRIPS * connection.path().rtt
 }
 
 /// Runs a direct dial, and reports its failure early enough that a relay can serve the same callers.

@@ -70,6 +70,9 @@ impl NodeTask {
     pub(super) fn confirm_failure(&mut self, peer: NodeId, relay: NodeId) {
         let Some(driver) = self.connection_to(&peer) else { return };
         if driver.is_unresponsive() {
+            if let Some(endpoint) = self.shared.endpoint() {
+                endpoint.relayed_socket().detours.on_failure(driver.connection.address(), now());
+            }
             return self.handle_fallback(Input::FailureConfirmed { peer, relay });
         }
         // The clock does not watch a connection that carries only probes.

@@ -126,6 +126,18 @@ impl Connection {
         lock(&self.congestion.acks).silent_since()
     }
 
+    /// Returns the time for which the path has lost all or most of the data.
+    pub(crate) fn failure_duration(&self, now: Instant) -> Option<Duration> {
+        let acks = lock(&self.congestion.acks);
+        let silence = acks.silent_since().map(|since| now.saturating_duration_since(since));
+        silence.max(acks.losses.duration())
+    }
+
+    /// Waits for a loss that extends the [failure](Self::failure_duration).
+    pub(crate) async fn lost_again(&self) {
+        self.congestion.lossy.notified().await;
+    }
+
     /// Returns the last time at which the path has worked in both directions.
     pub(crate) fn last_ack(&self) -> Option<Instant> {
         lock(&self.congestion.acks).last_due()

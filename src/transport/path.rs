@@ -4,6 +4,7 @@ pub(crate) mod acks;
 pub(super) mod congestion;
 pub(crate) mod faults;
 pub(super) mod kinds;
+mod losses;
 pub(super) mod mtu;
 pub(super) mod round_trips;
 pub(crate) mod route;

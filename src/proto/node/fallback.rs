@@ -1,6 +1,6 @@
 //! Relays between two members whose direct path has failed.
 //!
-//! 1. A dial finds no path, or a connection gets no acknowledgements.
+//! 1. A dial finds no path, or a connection loses all or most of its data.
 //! 2. Membership searches for relays that reach the peer. The search for a dead peer ends here.
 //! 3. Both nodes connect to these relays, with the requests of [`callback`].
 //! 4. An existing connection takes a detour through them, which keeps its session. Otherwise, and if the failure lasts, this
@@ -27,7 +27,7 @@ pub(crate) enum Input {
     NoPath { peer: NodeName },
     /// A dial has failed for a reason that a relay would not change.
     Rejected { peer: NodeName },
-    /// The peer acknowledges nothing on its connection. This input is repeated while that lasts.
+    /// The peer acknowledges little or nothing on its connection. This input is repeated while that lasts.
     Unresponsive { peer: NodeName },
     /// Response to [`nat::Output::ConfirmFailure`].
     FailureConfirmed { peer: NodeId, relay: NodeId },

@@ -5,6 +5,8 @@
 
 use std::time::{Duration, Instant};
 
+use super::losses::Losses;
+
 /// Time for which a peer may delay an acknowledgement (RFC 9000, section 18.2).
 const MAX_ACK_DELAY: Duration = Duration::from_millis(25);
 
@@ -60,6 +62,7 @@ pub(crate) struct Acks {
     /// Times of the first and of the last write that no acknowledgement covers.
     unacknowledged: Option<(Instant, Instant)>,
     pinged: Option<Instant>,
+    pub(crate) losses: Losses,
 }
 
 impl Acks {

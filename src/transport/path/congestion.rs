@@ -18,6 +18,7 @@ use std::time::{Duration, Instant};
 
 use quinn::congestion::{Controller, ControllerFactory, ControllerMetrics, CubicConfig};
 use quinn_proto::RttEstimator;
+use tokio::sync::Notify;
 
 use self::drain::{Drain, Sample};
 use self::floor::{Floor, RoundEnd};
@@ -76,6 +77,8 @@ pub(crate) struct Congestion {
     ack_rate: AckRate,
     mtus: Option<MtuRecorder>,
     pub(crate) acks: Mutex<Acks>,
+    /// Notified by each loss while the path loses most of the data.
+    pub(crate) lossy: Notify,
     buffer_size: AtomicU64,
     /// Budget for the send buffer beyond [`UNMETERED_BUFFER`]. The controller returns it when the buffer is empty.
     pub(crate) buffer_memory: Mutex<Option<MemoryShare>>,
@@ -83,8 +86,8 @@ pub(crate) struct Congestion {
 
 impl Congestion {
     pub(crate) fn new(algorithm: Algorithm, ack_rate: AckRate, mtus: Option<MtuRecorder>) -> Arc<Self> {
-        let (acks, buffer_size, buffer_memory) = Default::default();
-        Arc::new(Self { algorithm, ack_rate, mtus, acks, buffer_size, buffer_memory })
+        let (acks, lossy, buffer_size, buffer_memory) = Default::default();
+        Arc::new(Self { algorithm, ack_rate, mtus, acks, lossy, buffer_size, buffer_memory })
     }
 
     /// Returns the size of the send buffer that keeps the path full, in bytes.
@@ -121,6 +124,8 @@ struct Cubic {
     rtt: Duration,
     /// Last packet of the ACK frame that quinn is handling, and the minimum RTT.
     batch: Option<(Ack, Duration)>,
+    /// Acknowledged by that frame.
+    batch_size: u64,
     shared: Arc<Congestion>,
 }
 
@@ -139,6 +144,7 @@ impl Cubic {
             delivered: 0,
             rtt: Duration::ZERO,
             batch: None,
+            batch_size: 0,
             shared,
         }
     }
@@ -203,6 +209,7 @@ impl Controller for Cubic {
         self.rtt = rtt.get();
         let newest = self.batch.map_or(sent, |(ack, _)| ack.sent.max(sent));
         self.batch = Some((Ack { sent: newest, received: now, rtt: rtt.get() }, rtt.min()));
+        self.batch_size += bytes;
         // The window of CUBIC is in use if a sender has passed it, with the help of the floor.
         let is_unused = app_limited && !(self.has_floor() && self.delivered >= self.cubic.window());
         // A window that grew beyond the limit would not react to losses.
@@ -217,7 +224,10 @@ impl Controller for Cubic {
         self.cubic.on_end_acks(now, in_flight, app_limited, largest);
         match self.batch.take() {
             Some((ack, min_rtt)) => {
-                lock(&self.shared.acks).on_ack(ack);
+                let mut acks = lock(&self.shared.acks);
+                acks.on_ack(ack);
+                acks.losses.on_acknowledged(std::mem::take(&mut self.batch_size), in_flight);
+                drop(acks);
                 self.floor.on_ack_frame(now.saturating_duration_since(ack.sent));
                 self.update_limit(min_rtt);
             }
@@ -238,6 +248,11 @@ impl Controller for Cubic {
         self.floor.on_congestion(now, sent, lost_bytes);
         if is_persistent {
             self.floor.limit_to(2 * u64::from(self.mtu));
+        }
+        let losses = &mut lock(&self.shared.acks).losses;
+        losses.on_lost(lost_bytes, now);
+        if losses.duration().is_some() {
+            self.shared.lossy.notify_one();
         }
     }
 

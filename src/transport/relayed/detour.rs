@@ -6,6 +6,9 @@
 //!
 //! A node that receives nothing on the direct path is *cut off*. It uses the detour and marks its packets, so that the
 //! peer uses it too. A relay can invent such packets. That causes duplicates, but the next direct packet ends the state.
+//!
+//! A path that passes only some packets would end each detour at once. If a connection fails again after its detour, the
+//! path is therefore *unreliable*, and its node stays cut off until it has replaced the connection.
 
 use std::collections::{HashMap, VecDeque};
 use std::io::{self, IoSliceMut};
@@ -38,6 +41,9 @@ const REPLACE_DELAY: Duration = Duration::from_secs(5);
 
 /// Time for which a path is kept after its last check. The last packets of a closed connection need it.
 const PATH_RETENTION: Duration = Duration::from_secs(5);
+
+/// Time from the start of a detour after which a failure of the connection is a new one.
+const SETUP_TIME: Duration = Duration::from_secs(1);
 
 /// Result of the check of a direct connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -74,12 +80,14 @@ struct State {
 #[derive(Debug)]
 struct Path {
     peer: ShortId,
+    added: Instant,
+    is_unreliable: bool,
     checked: Instant,
     last_direct: Instant,
     /// Number of packets sent since `last_direct`, and the time at which it reached [`MIN_UNANSWERED`].
     unanswered: (u32, Option<Instant>),
     cut_off_since: Option<Instant>,
-    /// Time of the last packet through a relay since `last_direct`.
+    /// Time of the last packet through a relay since the direct path last worked.
     last_detoured: Option<Instant>,
     /// Time at which the peer last reported that it is cut off.
     peer_cut_off: Option<Instant>,
@@ -87,10 +95,17 @@ struct Path {
 
 impl Path {
     fn new(peer: ShortId, now: Instant) -> Self {
-        let cut_off_since = None;
-        let last_detoured = None;
-        let peer_cut_off = None;
-        Self { peer, checked: now, last_direct: now, unanswered: (0, None), cut_off_since, last_detoured, peer_cut_off }
+        Self {
+            peer,
+            added: now,
+            is_unreliable: false,
+            checked: now,
+            last_direct: now,
+            unanswered: (0, None),
+            cut_off_since: None,
+            last_detoured: None,
+            peer_cut_off: None,
+        }
     }
 }
 
@@ -101,6 +116,13 @@ impl Detours {
         let path = self.keep(&mut state, peer, address, now);
         path.cut_off_since.get_or_insert(now);
         path.peer_cut_off = Some(now);
+    }
+
+    /// Records that this node has found the connection to an address unresponsive.
+    pub(crate) fn on_failure(&self, address: SocketAddr, now: Instant) {
+        if let Some(path) = lock(&self.state).paths.get_mut(&address) {
+            path.is_unreliable |= path.added + SETUP_TIME <= now && path.cut_off_since.is_none();
+        }
     }
 
     /// Returns a path, which then stays for [`PATH_RETENTION`].
@@ -119,6 +141,10 @@ impl Detours {
         let path = self.keep(&mut state, peer, address, now);
         if path.unanswered.1.is_some_and(|since| since + MIN_SILENCE.max(3 * rtt) <= now) {
             path.cut_off_since.get_or_insert(now);
+        }
+        // The relay has failed, or the peer is of a release without this detour.
+        if path.last_detoured.max(path.cut_off_since).is_some_and(|at| at + REPLACE_DELAY <= now) {
+            path.is_unreliable = false;
         }
         match (path.cut_off_since, path.last_detoured) {
             (None, _) if path.peer_cut_off.is_some_and(|at| now < at + PATH_RETENTION) => PathState::PeerCutOff,
@@ -180,8 +206,10 @@ impl Detours {
             if let Some(path) = state.paths.get_mut(&canonical(packet.addr)) {
                 path.last_direct = now;
                 path.unanswered = (0, None);
-                path.cut_off_since = None;
-                path.last_detoured = None;
+                if !path.is_unreliable {
+                    path.cut_off_since = None;
+                    path.last_detoured = None;
+                }
             }
         }
     }

@@ -61,6 +61,28 @@ async fn large_packets_take_the_detour() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn path_whose_mtu_falls_below_the_minimum_is_relayed() {
+    for (seed, directions) in seeds(39..40).flat_map(|seed| CUTS.map(|directions| (seed, directions))) {
+        for mtu in [1100, 1252] {
+            println!("seed {seed}, {directions:?}, {mtu}");
+            let world = world(seed);
+            let nodes = serve(world.cluster(3).await);
+            keep_calling(&nodes[1], &nodes[2], 3000, secs(2)).await;
+            for (from, to) in directions {
+                world.network.set_conditions_between(
+                    ip(*from),
+                    ip(*to),
+                    Conditions::default().latency(millis(1)).mtu(mtu),
+                );
+            }
+            keep_calling(&nodes[1], &nodes[2], 3000, secs(35)).await;
+            assert_eq!(reported(&nodes[1], &nodes[2]).is_some(), mtu < 1200);
+            assert_eq!(sessions_lost(&nodes), 0);
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn only_a_lasting_cut_uses_a_relay_and_replaces_the_connection() {
     for (time, is_forwarded, is_replaced) in
         [(millis(400), false, false), (secs(4), true, false), (secs(9), true, true)]
