@@ -153,6 +153,7 @@ async fn examine(
     let pairs = each(reports.into_keys(), async |from| check_pairs(cluster, from, &reachable).await).await;
     let pairs = pairs.into_iter().flat_map(|(_, findings)| findings);
     findings.extend(pairs.filter(|finding| finding.cause != DIRECT || !selected.is_empty()));
+    paths::merge_reports(findings);
     Ok(members.len())
 }
 
@@ -340,7 +341,9 @@ fn condition(name: &NodeName, report: &Report) -> Vec<Finding> {
         let loss = session.packets_lost as f64 / session.packets_sent.max(1) as f64;
         if session.packets_sent >= 200 && loss > 0.05 {
             let text = format!("{:.0} % of the packets to {peer} are lost", loss * 100.0);
-            add(Warning, "packet-loss", text, "Check the network, and `net.core.rmem_max` on the host of the peer.");
+            let advice = "The figure includes past outages of this connection. If it does not fall, check the network, and \
+                          `net.core.rmem_max` on the host of the peer.";
+            add(Warning, "packet-loss", text, advice);
         }
         if session.blocked > 0 {
             let text = format!("{} operations wait until they can send to {peer}", session.blocked);

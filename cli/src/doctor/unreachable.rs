@@ -34,13 +34,14 @@ pub(super) async fn unreachable_member(
     }
     let contact = cluster.contact();
     let Ok(Ok(_)) = cluster.ask(&contact, InspectionClient::PING, name.to_string()).await else { return finding };
-    let (cause, fault) = match finding.cause {
-        NOT_RUNNING => (PORT_CLOSED, "is closed"),
-        cause => (cause, "does not respond"),
+    let (cause, fault, remedy) = match finding.cause {
+        NOT_RUNNING => {
+            (PORT_CLOSED, "is closed", "Publish or forward that port, with Docker by `-p HOST:PORT:PORT/udp`.")
+        }
+        cause => (cause, "does not respond", "Allow UDP from this host to that port, in firewalls, routes and NATs."),
     };
     let text = format!("it runs and responds to {contact}, but from this host, the UDP port in its name {fault}");
-    let advice = "Publish or forward that port, with Docker by `-p HOST:PORT:PORT/udp`, and allow it in firewalls. If the \
-                  node cannot accept connections, start it with `NodeBuilder::outbound_only`.";
+    let advice = format!("{remedy} If the node cannot accept connections, start it with `NodeBuilder::outbound_only`.");
     Finding::new(Problem, cause, name, text, advice)
 }
 
