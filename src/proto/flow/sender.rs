@@ -178,13 +178,12 @@ impl<T> FlowSender<T> {
 
     /// Returns the messages behind which a new one would wait, or `None` if its mailbox is full.
     pub(crate) fn backlog(&self, request: &SendRequest) -> Option<Backlog> {
-        let (messages, cost) = match self.flows.get(&request.mailbox) {
-            Some(flow) if flow.is_full(&self.commons, &flow.first_request().unwrap_or(*request)) => return None,
-            Some(flow) => (flow.waiting.len() as u64, flow.waiting_cost),
-            None => (0, 0),
-        };
         let capacity = self.commons.credit.balance().map(|balance| balance.capacity).unwrap_or_default();
-        Some(Backlog { cost, fits_mailbox: messages < capacity.messages && cost < capacity.bytes })
+        match self.flows.get(&request.mailbox) {
+            Some(flow) if flow.is_full(&self.commons, &flow.first_request().unwrap_or(*request)) => None,
+            Some(flow) => Some(flow.backlog(capacity)),
+            None => Some(Backlog { cost: 0, fits_mailbox: capacity.messages > 0 && capacity.bytes > 0 }),
+        }
     }
 
     /// Returns the blocked messages to a mailbox, oldest first.

@@ -49,7 +49,7 @@ impl HeldMemory {
 
     /// Returns whether a flow may hold another message. It may have half of the free memory, so mailboxes that are not read
     /// leave a part for others. The memory grows for messages that their mailbox would take.
-    fn admits(&mut self, backlog: Backlog, used: usize) -> bool {
+    pub(super) fn admits(&mut self, backlog: Backlog, used: usize) -> bool {
         let needed = used.saturating_add(2 * (backlog.cost as usize + 1));
         let lacking = needed.saturating_sub(self.capacity);
         let extra = self.extra.as_mut().filter(|_| backlog.fits_mailbox && lacking <= MAX_EXTRA);
@@ -81,7 +81,7 @@ pub(super) enum Hold {
 }
 
 impl QueuedMessage {
-    fn is_awaited(&self) -> bool {
+    pub(super) fn is_awaited(&self) -> bool {
         matches!(self.hold, Hold::Awaited)
     }
 

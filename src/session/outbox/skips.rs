@@ -116,7 +116,11 @@ impl Outbox {
             }
         }
         for mailbox in fates.waiting() {
-            self.flows.admit_overdue(mailbox, patience.selected, now, &mut self.flow_outputs);
+            let is_awaited = QueuedMessage::is_awaited;
+            let overdue = self.flows.admit_overdue(mailbox, is_awaited, patience.selected, now, &mut self.flow_outputs);
+            if overdue.is_some_and(|backlog| self.held.admits(backlog, self.held.used())) {
+                self.promise(mailbox);
+            }
         }
         self.settle();
         next

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use super::flow::Skip;
-use super::{BlockedSendId, Credit, FlowSender, Output, SendRequest, SharedBody};
+use super::{Backlog, BlockedSendId, Credit, FlowSender, Output, SendRequest, SharedBody};
 use crate::proto::flow::{BroadcastCounts, Buffer, broadcast_cost};
 use crate::wire::credit::{ReaderState, Tier};
 use crate::wire::gaps::Gap;
@@ -119,27 +119,34 @@ impl<T> FlowSender<T> {
         }
     }
 
-    /// Lets the first blocked message exceed the capacity of its mailbox, if it is [overdue](crate::proto::flow::stall).
+    /// Lets the first blocked message exceed the capacity of its mailbox, if the first awaited one is
+    /// [overdue](crate::proto::flow::stall). If the peer has no memory, returns the messages that this node should hold instead.
     pub(crate) fn admit_overdue(
         &mut self,
         mailbox: u64,
+        is_awaited: fn(&T) -> bool,
         patience: Duration,
         now: Instant,
         outputs: &mut Vec<Output<T>>,
-    ) {
-        let Credit::Shared(balance) = &self.commons.credit else { return };
-        let Some(flow) = self.flows.get_mut(&mailbox) else { return };
-        let Some((ticket, cost)) = flow.waiting.first().map(|(ticket, it)| (ticket, it.request.cost())) else { return };
-        if flow.has_window(&self.commons, cost) {
-            return;
-        }
+    ) -> Option<Backlog> {
+        let balance = self.commons.credit.balance()?;
+        let flow = self.flows.get_mut(&mailbox)?;
+        let first = flow.first_request().filter(|first| flow.lacks_space(&self.commons, first))?;
+        let (ticket, _) = flow.waiting.iter().find(|(_, waiting)| is_awaited(&waiting.item))?;
         // A reader that stays behind causes no further reports.
         let read_at =
             if flow.report.reader == ReaderState::Behind { now } else { *flow.progress_at.get_or_insert(now) };
-        if flow.stall.is_overdue(ticket, read_at, patience, now) && flow.may_overfill(balance) {
-            let limit = flow.sent + cost;
+        if !flow.stall.is_overdue(ticket, read_at, patience, now) {
+            return None;
+        }
+        if flow.has_window(&self.commons, first.cost()) {
+            return Some(flow.backlog(balance.capacity)).filter(|backlog| backlog.fits_mailbox);
+        }
+        if flow.may_overfill(balance) {
+            let limit = flow.sent + first.cost();
             self.overfill(mailbox, limit, outputs);
         }
+        None
     }
 
     /// Lets broadcasts with at most this patience skip a mailbox, until it has read the accepted messages and `promised`

@@ -4,13 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use super::balance::{Balance, Claim, Place};
-use super::requests::{Output, SendRequest};
+use super::requests::{Backlog, Output, SendRequest};
 use crate::proto::flow::MESSAGE_OVERHEAD;
 use crate::proto::flow::buffer::{SendBuffer, SizeClass, Usage};
 use crate::proto::flow::per_flow::Grants;
 use crate::proto::flow::stall::{MAX_OVERFILL, Stall};
 use crate::util::line::Line;
-use crate::wire::credit::{ReadReport, ReaderState, Tier};
+use crate::wire::credit::{MailboxLimits, ReadReport, ReaderState, Tier};
 
 /// The credit of a session. The HELLO of the peer selects the variant.
 #[derive(Debug)]
@@ -140,6 +140,11 @@ impl<T> SendFlow<T> {
         self.first_request().map_or(self.last_class, |request| SizeClass::of(request.cost()))
     }
 
+    pub(super) fn backlog(&self, capacity: MailboxLimits) -> Backlog {
+        let fits_mailbox = (self.waiting.len() as u64) < capacity.messages && self.waiting_cost < capacity.bytes;
+        Backlog { cost: self.waiting_cost, fits_mailbox }
+    }
+
     /// Returns whether nothing was sent or requested, and no message waits.
     pub(super) fn is_unused(&self) -> bool {
         self.next_number == 0 && self.seq == 0 && self.waiting.is_empty()
@@ -155,7 +160,11 @@ impl<T> SendFlow<T> {
         if self.sent + cost <= self.limit {
             return true;
         }
-        let Credit::Shared(Balance { capacity, .. }) = &commons.credit else { return false };
+        commons.credit.balance().is_some_and(|balance| self.fits_mailbox(balance, cost))
+    }
+
+    #[inline]
+    fn fits_mailbox(&self, Balance { capacity, .. }: &Balance, cost: u64) -> bool {
         let messages = self.next_number - self.report.messages + 1;
         let fits =
             messages <= capacity.messages && self.unread() + cost <= capacity.bytes + messages * MESSAGE_OVERHEAD;
@@ -246,7 +255,7 @@ impl<T> SendFlow<T> {
                 Some(shared) => balance.pay_recipient(shared.ticket.0, request.body as u64, shared.max_recipients),
                 None => balance.pay(cost),
             }
-            if cost > balance.initial_window {
+            if cost > balance.initial_window && self.fits_mailbox(balance, cost) {
                 // A small message behind this one need not wait until it is read.
                 self.limit = self.limit.max(self.sent + cost + balance.initial_window);
             }
