@@ -332,14 +332,14 @@ impl EventLog {
 
     pub(crate) fn session_ended(&self, peer: &NodeId, is_hidden: bool, reason: DisconnectReason) {
         count(&self.sessions_ended);
-        match reason {
-            DisconnectReason::Left | DisconnectReason::Disconnected | DisconnectReason::Shutdown => {
+        match reason.is_orderly() {
+            true => {
                 tracing::info!(target: target::SESSION, %peer, ?reason, "session ended");
                 if !is_hidden {
                     self.remember(false, "session ended", peer, &AsDebug(reason));
                 }
             }
-            _ => {
+            false => {
                 count(&self.sessions_lost);
                 tracing::warn!(target: target::SESSION, %peer, ?reason, "session lost");
                 self.remember(true, "session lost", peer, &AsDebug(reason));

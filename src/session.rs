@@ -139,6 +139,8 @@ pub(crate) struct Session {
     pub(crate) is_hidden: bool,
     /// Error of the last direct dial beside a relayed connection. A direct connection removes it.
     pub(crate) direct_error: Mutex<Option<ConnectError>>,
+    /// Set if the session has ended with a possible loss of messages. Mailboxes keep it longer than the session.
+    pub(crate) is_lost: Arc<AtomicBool>,
     /// The permissions of the guest, in a session between a guest and a gate.
     #[cfg(feature = "guests")]
     pub(crate) grant: Option<Arc<Grant>>,
@@ -231,6 +233,7 @@ impl Session {
             peer: peer.id.clone(),
             peer_flags: peer.flags,
             is_hidden: peer.purpose == Purpose::Hidden,
+            is_lost: Arc::default(),
             direct_error: Mutex::default(),
             #[cfg(feature = "guests")]
             grant: peer.grant.clone(),

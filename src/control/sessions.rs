@@ -229,6 +229,7 @@ impl NodeTask {
         if let Some(endpoint) = self.shared.endpoint() {
             endpoint.round_trips().forget(&ended.peer);
         }
+        ended.is_lost.store(!reason.is_orderly(), std::sync::atomic::Ordering::Relaxed);
         self.shared.end_session(&ended, reason);
         #[cfg(feature = "guests")]
         self.end_casts_of_guest(&ended);

@@ -28,3 +28,10 @@ pub enum DisconnectReason {
     /// This node left the cluster or shut down.
     Shutdown,
 }
+
+impl DisconnectReason {
+    /// Returns whether one of the nodes has ended the session on purpose.
+    pub(crate) fn is_orderly(self) -> bool {
+        matches!(self, Self::Left | Self::Disconnected | Self::Shutdown)
+    }
+}

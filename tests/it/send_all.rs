@@ -1,5 +1,8 @@
 //! Broadcasts that wait for space: their pace, their patience and their gaps.
 
+#[cfg(feature = "slow")]
+mod pace;
+
 use std::ops::Range;
 use std::time::Duration;
 
@@ -586,5 +589,25 @@ async fn member_learns_of_the_broadcasts_while_its_node_was_considered_dead() {
         until("the member returns", || groups.count(ROOM) == 1).await;
         room.send_many(7..9, 4).await;
         assert_eq!([next(&mut member).await, next(&mut member).await], [(7, 6), (8, 0)]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn sender_that_is_replaced_during_an_outage_leaves_a_gap_of_unknown_size() {
+    for (successor, is_cut) in [("n", true), ("other", true), ("n", false)] {
+        let mut room = Room::new(2, Config::default()).await;
+        let mut member = room.join(1).await;
+        room.send(0, 4).await;
+        assert_eq!(next(&mut member).await, (0, 0));
+        if is_cut {
+            room.world.network.cut(ip(1), ip(2));
+        }
+        room.nodes[0].shutdown().await;
+        sleep(secs(20)).await;
+        room.world.network.heal_all();
+        room.nodes[0] = room.world.builder(successor, 1).join(room.nodes[1].name()).start().await.unwrap();
+        until("the member is known", || room.nodes[0].groups().count(ROOM) == 1).await;
+        room.send_many(1..3, 4).await;
+        assert_eq!([next(&mut member).await, next(&mut member).await], [(1, is_cut.into()), (2, 0)]);
     }
 }

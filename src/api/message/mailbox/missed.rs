@@ -1,6 +1,7 @@
 //! Finds the broadcasts that a mailbox has missed, by counting those of each sender.
 
 use std::num::NonZeroU64;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 
 use crate::id::NodeId;
@@ -24,6 +25,8 @@ struct Sender {
     node: NodeId,
     /// Its unread messages keep the session in memory, even after the node has left.
     session: Weak<Session>,
+    /// [`Session::is_lost`], until that loss has counted as a gap.
+    is_lost: Option<Arc<AtomicBool>>,
     /// Number of its broadcasts that were received, or found to be missing.
     position: u64,
 }
@@ -46,6 +49,7 @@ impl MissedBroadcasts {
         let is_same_session = sender.session.as_ptr() == Arc::as_ptr(&batch.from);
         if !is_same_session {
             sender.session = Arc::downgrade(&batch.from);
+            sender.is_lost = Some(batch.from.is_lost.clone());
         }
         // A new session states its position, unless the sender counts from zero again.
         let expected = if is_same_session { sender.position } else { 0 };
@@ -65,6 +69,7 @@ impl MissedBroadcasts {
         if let Ok(at) = self.senders.binary_search_by(|sender| sender.node.cmp(node)) {
             return &mut self.senders[at];
         }
+        self.count_lost_senders(node, shared);
         if self.senders.len() == self.senders.capacity() {
             if self.senders.len() >= MIN_PRUNED {
                 self.senders.retain(|sender| sender.session.strong_count() > 0 || shared.may_return(&sender.node));
@@ -72,7 +77,22 @@ impl MissedBroadcasts {
             self.senders.reserve_exact(self.senders.len().max(1));
         }
         let at = self.senders.partition_point(|sender| sender.node < *node);
-        self.senders.insert(at, Sender { node: node.clone(), session: Arc::downgrade(&batch.from), position: 0 });
+        let session = Arc::downgrade(&batch.from);
+        let is_lost = Some(batch.from.is_lost.clone());
+        self.senders.insert(at, Sender { node: node.clone(), session, is_lost, position: 0 });
         &mut self.senders[at]
+    }
+
+    /// Counts a gap of unknown size for each sender that has ended after the loss of its session. Its successor has no count.
+    #[cold]
+    fn count_lost_senders(&mut self, new: &NodeId, shared: &Shared) {
+        for Sender { node, is_lost, .. } in &mut self.senders {
+            let is_member =
+                || shared.members.member(node.name()).is_some_and(|it| it.id == *node && it.state.is_live());
+            let has_ended = || node.name() == new.name() || !is_member();
+            if is_lost.take_if(|is_lost| is_lost.load(Ordering::Relaxed) && has_ended()).is_some() {
+                self.count = self.count.saturating_add(1);
+            }
+        }
     }
 }
