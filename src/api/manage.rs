@@ -15,6 +15,7 @@ use crate::id::{NodeId, NodeName};
 use crate::identity::Cookie;
 use crate::proto::membership::MemberState;
 use crate::shared::commands::MemberCommand;
+use crate::util::tasks::spawn_boxed;
 
 /// Changes of a running node by other nodes. A node serves it only if
 /// [`Config::management`](crate::Config::management) is true.
@@ -136,7 +137,7 @@ impl Management for Manager {
     async fn drain(&self, timeout: Duration, done: Address<u64>) {
         let Some(node) = self.0.upgrade() else { return };
         // Not within the handler, because the node waits for all handlers.
-        tokio::spawn(async move {
+        spawn_boxed(async move {
             let running = node.drain().timeout(timeout).await;
             // The tool may have ended.
             let _ = done.send(running as u64).await;

@@ -44,6 +44,7 @@ use crate::transport::Endpoint;
 use crate::transport::tls::Tls;
 use crate::util::clock::{Clock, now};
 use crate::util::random::Choices;
+use crate::util::tasks::spawn_boxed;
 use crate::views::elections::ElectionView;
 use crate::views::groups::GroupView;
 use crate::views::members::MemberView;
@@ -213,7 +214,7 @@ pub(crate) fn start(start: NodeParts) -> Arc<Shared> {
         #[cfg(not(feature = "tunnel"))]
         tunnel_task: JoinSet::new(),
     };
-    tokio::spawn(tracing::Instrument::instrument(node.run(inbox, packets), span));
+    spawn_boxed(tracing::Instrument::instrument(node.run(inbox, packets), span));
     shared
 }
 

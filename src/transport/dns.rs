@@ -15,6 +15,7 @@ use tokio::time::{Instant, timeout};
 use super::{Kind, Network};
 use crate::error::ConnectError;
 use crate::util::sync::lock;
+use crate::util::tasks::spawn_boxed;
 
 /// Time without a result after which a lookup is started again, in parallel.
 const REPEAT_DELAY: Duration = Duration::from_secs(1);
@@ -56,7 +57,7 @@ impl Resolver {
         let (done, mut results) = mpsc::channel(MAX_ATTEMPTS);
         let first = async {
             for _ in 0..MAX_ATTEMPTS {
-                tokio::spawn(self.clone().attempt(host.to_owned(), port, done.clone()));
+                spawn_boxed(self.clone().attempt(host.to_owned(), port, done.clone()));
                 if let Ok(result) = timeout(REPEAT_DELAY, results.recv()).await {
                     return result;
                 }

@@ -4,6 +4,12 @@ use std::pin::Pin;
 
 use tokio::task::{AbortHandle, JoinSet};
 
+/// Like [`tokio::spawn`], at the cost of one more allocation. For tasks that start rarely.
+pub(crate) fn spawn_boxed(task: impl Future<Output = ()> + Send + 'static) {
+    let task: Pin<Box<dyn Future<Output = ()> + Send>> = Box::pin(task);
+    tokio::spawn(task);
+}
+
 pub(crate) trait SpawnBoxed {
     /// Like [`JoinSet::spawn`], at the cost of one more allocation. For tasks that start rarely.
     fn spawn_boxed(&mut self, task: impl Future<Output = ()> + Send + 'static) -> AbortHandle;

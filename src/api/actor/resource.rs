@@ -7,6 +7,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Mutex, PoisonError};
 
 use crate::event_log::target;
+use crate::util::tasks::spawn_boxed;
 
 /// A value that is closed exactly once, when its owner ends for any reason.
 ///
@@ -87,7 +88,7 @@ impl<T: Send + 'static> Resource<T> {
     where
         F: Future + Send + 'static,
     {
-        tokio::spawn(async move {
+        spawn_boxed(async move {
             let _held = self;
             let _ = end.await;
         });

@@ -15,6 +15,7 @@ use crate::error::RegistryError;
 use crate::id::{NodeId, NodeName};
 use crate::shared::Shared;
 use crate::util::clock::now;
+use crate::util::tasks::spawn_boxed;
 
 /// A running node of a cluster, with its own QUIC endpoint. Cheap to clone.
 ///
@@ -61,7 +62,7 @@ impl Drop for Guard {
 
 impl Node {
     pub(crate) fn new(shared: Arc<Shared>, name: NodeName, address: SocketAddr, joins: Arc<Joins>) -> Self {
-        tokio::spawn(super::readiness::warn_until_ready(shared.clone(), joins.clone()));
+        spawn_boxed(super::readiness::warn_until_ready(shared.clone(), joins.clone()));
         let hooks = DrainHooks::new();
         let extensions = Mutex::default();
         Self { guard: Arc::new(Guard { shared, name, address, joins, hooks, extensions }) }

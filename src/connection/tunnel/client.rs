@@ -25,6 +25,7 @@ use crate::transport::tunnel::channels::Channels;
 use crate::transport::tunnel::dial::{Dialler, Turn, failure};
 use crate::transport::tunnel::url::TunnelUrl;
 use crate::util::sync::lock;
+use crate::util::tasks::SpawnBoxed;
 use crate::wire::tunnel::{CONTROL_CHANNEL, ChannelFailure, TunnelFrame};
 
 /// Range of the delay between attempts. Within it, the delay is an eighth of the outage, so that sessions survive a short
@@ -71,7 +72,7 @@ pub(super) async fn run(
         retry: Notify::new(),
     });
     let mut tasks = JoinSet::new();
-    tasks.spawn(client.clone().keep_open().in_current_span());
+    tasks.spawn_boxed(client.clone().keep_open().in_current_span());
     let mut upkeep = interval(UPKEEP_INTERVAL);
     upkeep.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
@@ -108,10 +109,10 @@ impl Client {
                 let path = self.path_to(member, tasks);
                 path.prepare_dial(matches!(*self.status.borrow(), Some(Ok(_))));
                 self.has_requests.notify_one();
-                tasks.spawn(respond(done, async move { path.dial(purpose).await }));
+                tasks.spawn_boxed(respond(done, async move { path.dial(purpose).await }));
             }
             TunnelCommand::Identify { done } => {
-                tasks.spawn(respond(done, self.clone().server()));
+                tasks.spawn_boxed(respond(done, self.clone().server()));
             }
             TunnelCommand::Handshake(incoming) => incoming.ignore(),
             TunnelCommand::Serve(_) => {}
@@ -125,7 +126,7 @@ impl Client {
             if let Some(Err(error)) = &*self.status.borrow() {
                 path.set_channel(Way::Failed(error.clone()));
             }
-            tasks.spawn(path.clone().select_way().in_current_span());
+            tasks.spawn_boxed(path.clone().select_way().in_current_span());
             path
         });
         path.clone()

@@ -35,6 +35,7 @@ use crate::transport::tls::Tls;
 use crate::transport::{Binding, Endpoint, Network};
 use crate::util::clock::Clock;
 use crate::util::random::Choices;
+use crate::util::tasks::spawn_boxed;
 use crate::vote_store::VoteDir;
 use crate::wire::{NodeFlags, Purpose};
 
@@ -255,13 +256,13 @@ fn spawn(resources: Resources, options: RunOptions) -> Node {
     let has_seeds = !seeds.is_empty();
     let joins = Arc::new(Joins::new(has_seeds));
     if needs_seed_names {
-        tokio::spawn(discovery::naming::name_seeds(shared.clone(), seeds.clone(), joins.clone()));
+        spawn_boxed(discovery::naming::name_seeds(shared.clone(), seeds.clone(), joins.clone()));
     }
     if has_seeds {
-        tokio::spawn(discovery::search(shared.clone(), seeds, shared.choices.seed(), joins.clone()));
+        spawn_boxed(discovery::search(shared.clone(), seeds, shared.choices.seed(), joins.clone()));
     }
     #[cfg(feature = "metrics")]
-    tokio::spawn(stats::metrics::publish(shared.clone()));
+    spawn_boxed(stats::metrics::publish(shared.clone()));
     Node::new(shared, name, address, joins)
 }
 

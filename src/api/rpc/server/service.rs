@@ -20,6 +20,7 @@ use crate::names::{Group, Name};
 use crate::session::schemas::TypeInfo;
 use crate::shared::Shared;
 use crate::shared::methods::MethodHandler;
+use crate::util::tasks::spawn_boxed;
 
 /// A service for [`Node::serve`]. Implemented by the servers that [`service`](crate::service) generates.
 pub trait Service: Send + Sync + Sized + 'static {
@@ -221,7 +222,7 @@ impl Serve {
             }
             address = Some(mailbox.id().serial());
             let shared = node.shared().clone();
-            shared.in_runtime(|| tokio::spawn(async move { while mailbox.recv().await.is_some() {} }));
+            shared.in_runtime(|| spawn_boxed(async move { while mailbox.recv().await.is_some() {} }));
         }
         Ok(ServiceHandle::combine(node.shared(), std::mem::take(&mut served.0), address))
     }
