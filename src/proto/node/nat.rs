@@ -293,14 +293,7 @@ impl Node {
         if self.call_backs.is_requesting(peer) {
             return true;
         }
-        let mut relays = self.membership.relays_of(peer, RELAYS_ASKED);
-        relays.retain(|(relay, _)| *relay.name() != self.name);
-        if self.fallback.is_enabled {
-            // The peer replaces the relays that it cannot reach.
-            let others = self.membership.direct_relays_for(peer).into_iter().map(|relay| (relay.clone(), true));
-            let others: Vec<_> = others.filter(|relay| !relays.contains(relay)).take(REPLACEMENTS_ASKED).collect();
-            relays.extend(others);
-        }
+        let relays = self.relays_to_ask(peer);
         if relays.is_empty() {
             return false;
         }
@@ -310,6 +303,19 @@ impl Node {
         };
         self.call_backs.handle(input, now);
         true
+    }
+
+    /// Returns the possible relays of an outbound-only peer, and whether each forwards packets.
+    pub(super) fn relays_to_ask(&self, peer: &NodeName) -> Vec<(NodeId, bool)> {
+        let mut relays = self.membership.relays_of(peer, RELAYS_ASKED);
+        relays.retain(|(relay, _)| *relay.name() != self.name);
+        if self.fallback.is_enabled {
+            // The peer replaces the relays that it cannot reach.
+            let others = self.membership.direct_relays_for(peer).into_iter().map(|relay| (relay.clone(), true));
+            let others: Vec<_> = others.filter(|relay| !relays.contains(relay)).take(REPLACEMENTS_ASKED).collect();
+            relays.extend(others);
+        }
+        relays
     }
 
     /// Returns the relays to which both ends of a relayed connection keep relay connections. `node` has accepted it.

@@ -47,6 +47,29 @@ fn each_check_covers_the_paths_and_pings_the_next_relay() {
 }
 
 #[test]
+fn at_most_128_rounds_of_searches_wait_for_acks() {
+    let mut side = behind_nat();
+    let mut is_sent = |now| {
+        side.node.membership.search(peer().name(), 0, now);
+        std::iter::from_fn(|| side.node.membership.poll_output()).count() > 0
+    };
+    assert_eq!((0..200).filter(|_| is_sent(side.now)).count(), 128);
+    assert!(is_sent(side.now + Duration::from_secs(3)));
+}
+
+#[test]
+fn request_tries_six_relays_and_16_replacements() {
+    for (relays, expected) in [(21, 21), (23, 22)] {
+        let mut side = side_with(|setup| setup.limits.max_peers = 100);
+        side.peer_flags = RELAY;
+        for relay in 0..relays {
+            side.up(&format!("r{relay}@h:1"), 7);
+        }
+        assert_eq!(side.node.relays_to_ask(peer().name()).len(), expected);
+    }
+}
+
+#[test]
 fn checks_end_with_the_last_path_and_detour() {
     for end in [nat::Input::Direct { peer: name("b@h:1") }, nat::Input::Disconnected { peer: name("b@h:1") }] {
         let mut side = behind_nat();
