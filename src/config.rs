@@ -271,6 +271,9 @@ impl Config {
 
     /// Checks that the settings are valid and consistent.
     ///
+    /// On a 32-bit system, 511 MiB is the maximum of `max_message_size`, and in `flow_control` of the send buffers,
+    /// `mailbox_capacity_bytes` and `large_message_budget_per_peer`.
+    ///
     /// # Errors
     /// Returns a [`ConfigError`] with the path of an invalid setting and the rule that it breaks.
     pub fn validate(&self) -> Result<(), ConfigError> {
@@ -287,6 +290,7 @@ impl Config {
         self.admission.validate()?;
         self.validate_memory_budget()?;
         self.clone().with_scaled_budgets().flow_control.validate()?;
+        self.validate_permits(tokio::sync::Semaphore::MAX_PERMITS)?;
         self.rpc.validate()?;
         self.membership.validate()?;
         self.registry.validate()?;
@@ -310,6 +314,23 @@ impl Config {
             "quic.idle_timeout",
             "must be above connection.keep_alive_interval",
         )
+    }
+
+    /// Checks the sizes that become permits of semaphores, which panic above their maximum.
+    fn validate_permits(&self, max_permits: usize) -> Result<(), ConfigError> {
+        let flow = &self.flow_control;
+        // The last MiB is for the header of a frame.
+        let max_size = max_permits - (check::MIB - 1);
+        for (size, field) in [
+            (self.max_message_size, "max_message_size"),
+            (flow.large_message_budget_per_peer, "flow_control.large_message_budget_per_peer"),
+            (flow.send_buffer_size, "flow_control.send_buffer_size"),
+            (flow.large_send_buffer_size, "flow_control.large_send_buffer_size"),
+            (flow.mailbox_capacity_bytes, "flow_control.mailbox_capacity_bytes"),
+        ] {
+            check(size <= max_size, field, "must not be above 511 MiB on a 32-bit system")?;
+        }
+        Ok(())
     }
 
     /// Returns the effective idle timeout of QUIC. It follows `idle_timeout`, because this library closes idle

@@ -234,7 +234,7 @@ mod tests {
         let least = |expected| (0..10).find(|live| is_quorum(*live, expected)).unwrap();
         assert_eq!([1, 2, 3, 4, 5, 6, 7].map(least), [1, 2, 2, 3, 3, 4, 4]);
         assert!(!is_quorum(0, 0), "a node that has left has no quorum");
-        assert!(!is_quorum(1 << 40, usize::MAX));
+        assert!(!is_quorum(usize::MAX / 2, usize::MAX));
     }
 
     /// Both wait methods return only once the second member is alive.

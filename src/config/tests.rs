@@ -1,3 +1,4 @@
+use super::check::MIB;
 use super::*;
 
 #[test]
@@ -172,7 +173,7 @@ fn out_of_range_election_settings_are_rejected() {
 /// A buffer of size zero would block all senders, and a semaphore cannot count to `usize::MAX`.
 #[test]
 fn zero_and_unlimited_buffers_are_rejected() {
-    for (value, works) in [(0, false), (1, true), (1 << 30, true), (usize::MAX, false)] {
+    for (value, works) in [(0, false), (1, true), (511 * MIB, true), (1 << 30, usize::BITS > 32), (usize::MAX, false)] {
         for config in [
             Config::with(|config| config.flow_control.send_buffer_size = value),
             Config::with(|config| config.flow_control.large_send_buffer_size = value),
@@ -185,6 +186,25 @@ fn zero_and_unlimited_buffers_are_rejected() {
         config.flow_control.large_message_budget = usize::MAX;
     });
     assert!(config.validate().is_err());
+}
+
+#[test]
+fn sizes_must_fit_the_semaphores_of_a_32_bit_system() {
+    let fields: [fn(&mut Config) -> &mut usize; 5] = [
+        |c| &mut c.max_message_size,
+        |c| &mut c.flow_control.large_message_budget_per_peer,
+        |c| &mut c.flow_control.send_buffer_size,
+        |c| &mut c.flow_control.large_send_buffer_size,
+        |c| &mut c.flow_control.mailbox_capacity_bytes,
+    ];
+    for field in fields {
+        for (size, fits) in [(511 * MIB, true), (511 * MIB + 1, false)] {
+            let mut config = Config::with(|config| config.flow_control.large_message_budget = 1 << 30);
+            *field(&mut config) = size;
+            assert_eq!(config.validate_permits(u32::MAX as usize >> 3).is_ok(), fits);
+            assert_eq!(config.validate().is_ok(), fits || usize::BITS > 32);
+        }
+    }
 }
 
 #[test]

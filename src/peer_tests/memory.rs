@@ -74,9 +74,9 @@ async fn nodes_with(count: usize, config: Config) -> Vec<Node> {
 }
 
 /// Sends a message repeatedly, up to a total size in bytes, and returns the number of accepted messages.
-async fn offer(remote: &Address<Bytes>, body: &Bytes, total: usize) -> usize {
+async fn offer(remote: &Address<Bytes>, body: &Bytes, total: u64) -> usize {
     let mut accepted = 0;
-    for n in 0..total / body.len() {
+    for n in 0..total / body.len() as u64 {
         match remote.try_send(body.clone()) {
             Ok(()) => accepted += 1,
             Err(rejected) => assert_eq!(rejected.error, SendError::Full),

@@ -70,6 +70,7 @@ pub(super) async fn serve(
         return responses.abort("publisher does not show its values");
     }
     let caller = CallContext::current().expect("this is a handler").caller().clone();
+    let max_part = open.max_message_size.saturating_sub(PAGE_OVERHEAD + key::MAX_LEN as u64).max(PAGE_OVERHEAD);
     let mut call = Call {
         node,
         source,
@@ -78,7 +79,7 @@ pub(super) async fn serve(
         pager: Pager::new(source.settings.history_size, open.is_untyped.then_some(source.untype)),
         window: (version == Version::Current).then(Window::new),
         responses: &mut responses,
-        max_part: open.max_message_size.saturating_sub(PAGE_OVERHEAD + key::MAX_LEN as u64).max(PAGE_OVERHEAD) as usize,
+        max_part: usize::try_from(max_part).unwrap_or(usize::MAX),
         all_patterns,
         own_patterns: 0,
         progress: 0,
