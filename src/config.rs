@@ -129,6 +129,9 @@ pub struct Config {
     pub(crate) has_tunnel: bool,
     /// Set by the builder.
     #[serde(skip)]
+    pub(crate) ignores_tunnel_dates: bool,
+    /// Set by the builder.
+    #[serde(skip)]
     pub(crate) role: Role,
     /// Serves the [inspection](crate::inspect) of this node to the other nodes, for tools and dashboards. Default true.
     /// While it is not used, it only costs the memory of the latest 512 events.
@@ -173,6 +176,7 @@ impl Default for Config {
             encode_local: false,
             strict_names: false,
             has_tunnel: false,
+            ignores_tunnel_dates: false,
             role: Role::Member,
             inspection: true,
             management: false,

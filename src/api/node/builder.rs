@@ -364,6 +364,17 @@ impl NodeBuilder {
         self.outbound_only()
     }
 
+    /// Accepts the certificates of ingresses and proxies outside of their periods of validity, for a device whose clock may be
+    /// wrong. Their authorities and names are still checked. Needs the feature `tunnel`.
+    ///
+    /// QUIC inside the [tunnel](Self::tunnel) still authenticates the peers and encrypts their data. But the holder of an expired
+    /// certificate can pose as the ingress or proxy, and read the passwords and tokens in their URLs.
+    #[cfg(feature = "tunnel")]
+    pub fn ignore_tunnel_certificate_dates(mut self) -> Self {
+        self.config.ignores_tunnel_dates = true;
+        self
+    }
+
     /// Serves the [tunnels](Self::tunnel) of other nodes on a TCP address, with any path. Needs the feature `tunnel`. By
     /// default, a node opens no TCP port. `wss://` needs an ingress in front of it.
     ///
@@ -444,7 +455,8 @@ impl NodeBuilder {
 
     /// Sets the configuration: timeouts, intervals and limits.
     pub fn config(mut self, config: Config) -> Self {
-        self.config = Config { strict_names: self.config.strict_names, has_tunnel: self.config.has_tunnel, ..config };
+        let Config { strict_names, has_tunnel, ignores_tunnel_dates, .. } = self.config;
+        self.config = Config { strict_names, has_tunnel, ignores_tunnel_dates, ..config };
         self
     }
 

@@ -10,13 +10,11 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use http::StatusCode;
 use rustls::pki_types::ServerName;
-use tokio::sync::OnceCell;
 use tokio::time::{Instant, timeout, timeout_at};
-use tokio_rustls::TlsConnector;
 
 use super::proxy::Proxy;
 use super::tcp::{self, Meter, Metered, Stream};
-use super::trust::{describe_tls, tls_connector};
+use super::trust::{TlsClient, describe_tls};
 use super::upgrade::upgrade;
 use super::url::{Origin, TunnelUrl};
 use super::websocket::WebSocket;
@@ -46,7 +44,7 @@ pub(crate) struct Dialler {
     resolver: Resolver,
     /// Time limit of one attempt.
     limit: Duration,
-    tls: OnceCell<TlsConnector>,
+    tls: TlsClient,
 }
 
 /// Returns the error for a step of a tunnel.
@@ -63,7 +61,7 @@ impl Dialler {
             network: endpoint.network.clone(),
             resolver: endpoint.resolver.clone(),
             limit,
-            tls: OnceCell::new(),
+            tls: TlsClient::new(endpoint.config.ignores_tunnel_dates),
         }
     }
 
@@ -111,7 +109,8 @@ impl Dialler {
 
     async fn connect_through(&self, proxy: &Proxy, server: &Origin, turn: Turn) -> io::Result<Stream> {
         let stream = self.connect(&proxy.origin, turn).await?;
-        let mut stream = self.secure(stream, &proxy.origin).await?;
+        let secured = self.secure(stream, &proxy.origin).await;
+        let mut stream = secured.map_err(|error| io::Error::other(describe_tls(&error)))?;
         proxy.connect(&mut stream, server).await?;
         Ok(stream)
     }
@@ -137,8 +136,7 @@ impl Dialler {
             return Ok(stream);
         }
         let name = ServerName::try_from(origin.host.clone()).map_err(io::Error::other)?;
-        let connector = self.tls.get_or_try_init(async || tokio::task::spawn_blocking(tls_connector).await?).await?;
-        Ok(Box::new(connector.connect(name, stream).await?))
+        self.tls.connect(name, stream).await
     }
 }
 
