@@ -127,7 +127,7 @@ impl PostgresStore {
         let tls = tls::Tls::new(&extras).map_err(StoreError::InvalidLocation)?;
         config.ssl_mode(tls.mode);
         let size = extras.connection_limit.unwrap_or(DEFAULT_CONNECTIONS);
-        Ok((Connector::new(config, tls.fallback, reloading::Reloading::new(extras, tls.connector))?, size))
+        Ok((Connector::new(config, tls.fallback, reloading::Reloading::new(extras, tls))?, size))
     }
 
     fn open(connector: Connector, size: usize) -> BoxFuture<'static, Result<Self, StoreError>> {

@@ -1,6 +1,7 @@
 //! Renewal of the files for TLS.
 
 use std::convert::Infallible;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 
 use tokio_postgres::Socket;
@@ -19,12 +20,12 @@ pub(super) struct Reloading(Arc<Mutex<Loaded>>);
 struct Loaded {
     extras: Extras,
     contents: [Option<Vec<u8>>; 4],
-    connector: MakeRustlsConnect,
+    tls: Tls,
 }
 
 impl Reloading {
-    pub(super) fn new(extras: Extras, connector: MakeRustlsConnect) -> Self {
-        Self(Arc::new(Mutex::new(Loaded { extras, contents: Default::default(), connector })))
+    pub(super) fn new(extras: Extras, tls: Tls) -> Self {
+        Self(Arc::new(Mutex::new(Loaded { extras, contents: Default::default(), tls })))
     }
 }
 
@@ -37,13 +38,15 @@ impl MakeTlsConnect<Socket> for Reloading {
         let mut loaded = lock(&self.0);
         let Paths { root, revocations, certificate, key } = Paths::of(&loaded.extras);
         let contents = [root, revocations, certificate, key].map(|path| std::fs::read(path?).ok());
-        if contents != loaded.contents {
+        // The roots of the system are in none of these files.
+        let has_rejected = loaded.tls.has_rejected.swap(false, Ordering::Relaxed);
+        if has_rejected || contents != loaded.contents {
             loaded.contents = contents;
             match Tls::new(&loaded.extras) {
-                Ok(tls) => loaded.connector = tls.connector,
+                Ok(tls) => loaded.tls = tls,
                 Err(reason) => tracing::warn!(target: TARGET, reason, "cannot read the new TLS files"),
             }
         }
-        MakeTlsConnect::<Socket>::make_tls_connect(&mut loaded.connector, host)
+        MakeTlsConnect::<Socket>::make_tls_connect(&mut loaded.tls.connector, host)
     }
 }

@@ -3,6 +3,7 @@
 use std::error::Error as _;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
@@ -31,6 +32,8 @@ pub(super) struct Tls {
     /// Mode of a second attempt.
     pub(super) fallback: Option<SslMode>,
     pub(super) connector: MakeRustlsConnect,
+    /// Set when the roots have rejected a server.
+    pub(super) has_rejected: Arc<AtomicBool>,
 }
 
 impl Tls {
@@ -50,7 +53,9 @@ impl Tls {
             Some(Err(reason)) if extras.revocation_file.is_some() => return Err(reason),
             read => read.and_then(Result::ok).unwrap_or_default(),
         };
+        let has_rejected = Arc::<AtomicBool>::default();
         let verifier = Verifier {
+            has_rejected: has_rejected.clone(),
             roots: Roots::for_mode(name, extras.root_file.as_deref(), paths.root.as_deref(), &revocations)?,
             revocations,
             checks_name: name == "verify-full",
@@ -68,7 +73,7 @@ impl Tls {
             Err(reason) => return Err(reason),
         };
         config.alpn_protocols = vec![b"postgresql".to_vec()];
-        Ok(Self { mode, fallback, connector: MakeRustlsConnect::new(config) })
+        Ok(Self { mode, fallback, connector: MakeRustlsConnect::new(config), has_rejected })
     }
 }
 
@@ -182,6 +187,7 @@ fn without_revoked(mut roots: Vec<CertificateDer<'static>>, revocations: &Revoca
 
 #[derive(Debug)]
 struct Verifier {
+    has_rejected: Arc<AtomicBool>,
     roots: Option<Roots>,
     revocations: Revocations,
     checks_name: bool,
@@ -238,7 +244,8 @@ impl ServerCertVerifier for Verifier {
             return Err(CertificateError::UnknownIssuer.into());
         } else {
             let parsed = ParsedCertificate::try_from(der)?;
-            verify_server_cert_signed_by_trust_anchor(&parsed, &roots.store, intermediates, now, self.algorithms.all)?;
+            verify_server_cert_signed_by_trust_anchor(&parsed, &roots.store, intermediates, now, self.algorithms.all)
+                .inspect_err(|_| self.has_rejected.store(true, Ordering::Relaxed))?;
         }
         let chain: Vec<_> = intermediates.iter().chain([der]).filter_map(|der| parse(der).ok()).collect();
         if chain.iter().any(|link| self.revocations.contains(link)) {

@@ -159,3 +159,29 @@ async fn revoked_root_is_rejected_and_a_gap_in_the_lists_is_logged() {
     }
     set(&client, "ssl_cert_file", &file("named.crt")).await;
 }
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL, which .ci/entities starts"]
+async fn roots_of_the_system_are_read_again_after_a_rejection() {
+    let roots = file("system.crt");
+    // A process cannot safely change its own variables.
+    if std::env::var("SSL_CERT_FILE").as_ref() != Ok(&roots) {
+        let mut child = Command::new(std::env::current_exe().unwrap());
+        child.args(["--ignored", "roots_of_the_system_are_read_again"]).env("SSL_CERT_FILE", &roots);
+        let output = child.output().await.unwrap();
+        assert!(String::from_utf8_lossy(&output.stdout).contains("ok. 1 passed"), "{output:?}");
+        return;
+    }
+    let (url, client) = schema("system_roots").await;
+    std::fs::copy(file("ca.crt"), &roots).unwrap();
+    let url = format!("{}&sslrootcert=system", url.replace("127.0.0.1", "localhost"));
+    let store = PostgresStore::connect(&url).await.unwrap();
+    let connects = async || store.clone().max_connections(2).rows("kind", "").await.is_ok();
+    std::fs::copy(file("other.crt"), &roots).unwrap();
+    set(&client, "ssl_cert_file", &file("self-signed.crt")).await;
+    assert!(!connects().await);
+    set(&client, "ssl_cert_file", &file("named.crt")).await;
+    assert!(!connects().await, "the system no longer has its root");
+    std::fs::copy(file("ca.crt"), &roots).unwrap();
+    assert!(connects().await);
+}
