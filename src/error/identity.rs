@@ -25,7 +25,11 @@ pub enum IdentityError {
         source: io::Error,
     },
     /// Users other than the owner can access the file. Its content was not used.
-    #[error("{0} is accessible to other users (mode {mode:o}); run `chmod 600 {0}`", path.display())]
+    #[error(
+        "{0} is accessible to other users (mode {mode:o}); run `chmod 600 {0}`, or for a secret with a fixed mode use \
+         `load_shared`, `Identity::from_pem_shared` or the tool's --shared-secrets",
+        path.display()
+    )]
     Exposed {
         /// The file.
         path: PathBuf,

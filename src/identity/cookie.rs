@@ -96,7 +96,8 @@ impl Cookie {
         Self(Arc::new(Secret::Generated(bytes)))
     }
 
-    /// Loads the cookie from a file, or generates one and creates the file, readable only by its owner.
+    /// Loads the cookie from a file, or generates one and creates the file. On Unix, only its owner can read it. On Windows,
+    /// it inherits the permissions of its directory, which must therefore be private.
     ///
     /// Processes that start at the same time on one host get the same cookie, because the file is created atomically
     /// and never replaces another. The directory must exist, on a file system with hard links.

@@ -39,13 +39,23 @@ impl GuestCredential {
     }
 
     /// Reads a file that [`save`](Self::save) or `distribute guest new` has written. Blocks the thread. An expired credential
-    /// is no error here, because only the clock of the gate counts.
+    /// is no error here, because only the clock of the gate counts. File modes are checked only on Unix.
     ///
     /// # Errors
     /// [`IdentityError::Exposed`] if other users can access the file, [`IdentityError::InvalidCertificate`] if it is damaged,
     /// and other variants if it cannot be read.
     pub fn load(path: impl AsRef<Path>) -> Result<Self, IdentityError> {
         Ok(Self(Arc::new(GuestKeys::read(&PemText::read_key(path.as_ref(), false)?)?)))
+    }
+
+    /// Like [`load`](Self::load), but only logs a warning if other users can access the file.
+    ///
+    /// Use this for a secret with a fixed mode, as from systemd's `LoadCredential`, or from Kubernetes with `fsGroup`.
+    ///
+    /// # Errors
+    /// Returns the errors of [`load`](Self::load), except [`IdentityError::Exposed`].
+    pub fn load_shared(path: impl AsRef<Path>) -> Result<Self, IdentityError> {
+        Ok(Self(Arc::new(GuestKeys::read(&PemText::read_key(path.as_ref(), true)?)?)))
     }
 
     /// Like [`load`](Self::load), for the content of the file, for example from a secret store.
@@ -61,7 +71,10 @@ impl GuestCredential {
         self.0.to_pem()
     }
 
-    /// Creates or replaces a file atomically, which only its owner can read. Blocks the thread.
+    /// Creates or replaces a file atomically. Blocks the thread.
+    ///
+    /// On Unix, only its owner can read it. On Windows, each save gives it the permissions of its directory, which must
+    /// therefore be private.
     ///
     /// # Errors
     /// [`IdentityError::Create`]. An existing file is then unchanged.

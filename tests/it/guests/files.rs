@@ -126,6 +126,7 @@ fn saves_follow_links_and_keep_credentials_private() {
     std::fs::set_permissions(&file, PermissionsExt::from_mode(0o640)).unwrap();
     symlink(&file, &link).unwrap();
     assert!(matches!(GuestCredential::load(&link), Err(IdentityError::Exposed { .. })));
+    assert_eq!(GuestCredential::load_shared(&link).unwrap().reveal(), fixture("pump.guest"));
     expected_list().save(&link).unwrap();
     assert_eq!((std::fs::read_to_string(&file).unwrap(), mode()), (fixture("revoked.txt"), 0o640));
     meter("a@b").issue(&Cookie::generate()).unwrap().save(&link).unwrap();
