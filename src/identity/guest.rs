@@ -2,6 +2,7 @@
 
 pub(crate) mod files;
 mod grant;
+pub(crate) mod mounts;
 mod name;
 mod revocations;
 mod time;

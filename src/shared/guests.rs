@@ -1,5 +1,7 @@
 //! State of a gate or a guest.
 
+mod list_faults;
+
 use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::sync::{Arc, Mutex};
@@ -8,6 +10,7 @@ use std::time::Duration;
 use tokio::sync::{Notify, watch};
 use tokio::time::sleep;
 
+use self::list_faults::ListFaults;
 use super::Shared;
 use crate::config::{LONGEST, Role};
 use crate::error::{ConnectError, GuestRefusal};
@@ -36,8 +39,7 @@ pub(crate) struct GateState {
     /// Has the clock.
     network: Network,
     pub(crate) lists: watch::Sender<Lists>,
-    /// Reason why the file of revocations cannot be read now.
-    pub(crate) file_error: Mutex<Option<String>>,
+    pub(crate) list_faults: Mutex<ListFaults>,
     pub(crate) quotas: Mutex<Quotas>,
     pub(crate) refusals: Mutex<Refusals>,
 }
@@ -69,7 +71,7 @@ impl GateState {
             cookie,
             network,
             lists: watch::Sender::default(),
-            file_error: Mutex::default(),
+            list_faults: Mutex::default(),
             quotas: Mutex::new(Quotas::new(rate)),
             refusals: Mutex::default(),
         }
@@ -108,6 +110,9 @@ impl GateState {
             for (name, until) in lists.by_source.iter().flat_map(Revocations::iter) {
                 all.revoke(name, until);
             }
+            if let Some(old) = &lists.all {
+                lock(&self.list_faults).on_new_list(old, &all);
+            }
             lists.digest = Some(all.digest());
             lists.all = Some(all);
         });
@@ -115,10 +120,12 @@ impl GateState {
 
     /// Returns the reason why the revocations are missing or may be outdated.
     pub(crate) fn list_fault(&self) -> Option<String> {
+        let fault = lock(&self.list_faults).describe();
         if self.lists.borrow().all.is_none() {
-            return Some("the gate admits nobody until it gets `revocation_file` or `set_revocations`".to_owned());
+            let cause = fault.map(|fault| format!("; {fault}")).unwrap_or_default();
+            return Some(format!("the gate admits nobody until it gets `revocation_file` or `set_revocations`{cause}"));
         }
-        lock(&self.file_error).clone()
+        fault
     }
 }
 

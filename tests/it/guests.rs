@@ -2,6 +2,7 @@
 
 mod calls;
 mod files;
+mod lists;
 mod networks;
 mod operators;
 mod validity;

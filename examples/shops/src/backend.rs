@@ -83,8 +83,9 @@ async fn publish_prices(node: Node) -> Result<(), Error> {
 async fn follow_revocations(gate: Gate) -> Result<(), Error> {
     let mut events = Entities::<Directory>::new(gate.member()).get(CHAIN).revocations().watch_events();
     while let Some(event) = events.next().await {
-        if let WatchEvent::Current(list) = event? {
-            gate.set_revocations(list);
+        match event.inspect_err(|error| gate.set_revocations_error(error))? {
+            WatchEvent::Current(list) => gate.set_revocations(list),
+            WatchEvent::CutOff(cause) => gate.set_revocations_error(cause),
         }
     }
     Ok(())

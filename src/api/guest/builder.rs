@@ -54,6 +54,7 @@ impl GateBuilder {
     /// Reads the [`Revocations`](crate::guest::Revocations) from a file, at the start and then every second.
     ///
     /// A missing or damaged file fails the start. Later, the gate keeps the last list, and the health of its node is `Degraded`.
+    /// In a container, mount the directory of the file, because a mount of the file itself keeps its old content.
     pub fn revocation_file(mut self, path: impl Into<PathBuf>) -> Self {
         self.revocation_file = Some(path.into());
         self

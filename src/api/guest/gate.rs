@@ -1,5 +1,6 @@
 //! The handle of a gate.
 
+use std::fmt::Display;
 use std::time::Duration;
 
 use super::credential::Renewal;
@@ -10,6 +11,7 @@ use crate::error::IdentityError;
 use crate::id::NodeId;
 use crate::identity::guest::{Grant, Revocations};
 use crate::shared::guests::{GateState, ListSource};
+use crate::util::sync::lock;
 
 /// A second node beside a member, which accepts guests. Created by [`Node::gate`]. Cheap to clone.
 ///
@@ -50,8 +52,18 @@ impl Gate {
     ///
     /// Without a file, the gate refuses all guests before the first call. With a file it does not wait, so put each
     /// revocation into the file that must apply right after a restart. The gate does not store the list.
+    ///
+    /// If the gate loses an entry, or gets an earlier time for one, it logs that and is `Degraded` for ten minutes.
     pub fn set_revocations(&self, revocations: Revocations) {
         self.state().set_list(ListSource::Application, revocations);
+        lock(&self.state().list_faults).set_error(ListSource::Application, None);
+    }
+
+    /// Reports that the source of [`set_revocations`](Self::set_revocations) cannot be read. The gate keeps its last list, and is
+    /// `Degraded` until the next one. `distribute doctor` shows the cause.
+    pub fn set_revocations_error(&self, cause: impl Display) {
+        let error = format!("the gate is cut off from its list: {cause}");
+        lock(&self.state().list_faults).set_error(ListSource::Application, Some(error));
     }
 
     /// Lets the credential of a connected guest expire after `lifetime` from now, or never with `None`. Return the result to the

@@ -11,7 +11,7 @@ use tokio::time::{sleep, timeout};
 use crate::error::IdentityError;
 use crate::event_log::target;
 use crate::identity::PemText;
-use crate::identity::guest::Revocations;
+use crate::identity::guest::{Revocations, mounts};
 use crate::shared::Shared;
 use crate::shared::guests::{GateState, ListSource};
 use crate::util::sync::lock;
@@ -39,9 +39,15 @@ impl ListFile {
         let applied = self.applied.clone();
         let read = move || {
             let file = PemText::read_revocations(&path)?;
+            if applied.is_none() && mounts::is_mount_point(&path) {
+                let path = path.display();
+                tracing::warn!(target: target::TRUST, %path, "a mounted file misses new revocations; mount its directory");
+            }
             if applied.is_none_or(|applied| applied.bytes() != file.bytes()) {
                 gate.set_list(ListSource::File, Revocations::read(&file)?);
             }
+            let orphaned = || format!("{} was replaced outside of its mount; mount its directory", path.display());
+            set_error(&gate, mounts::is_orphan(&path).then(orphaned));
             Ok::<_, IdentityError>(file)
         };
         self.applied = Some(node.blocking(read).await.ok_or(IdentityError::Shutdown)??);
@@ -61,7 +67,9 @@ impl ListFile {
                         read.await
                     }
                 };
-                set_error(&gate, result.err().as_ref().map(describe));
+                if let Err(error) = result {
+                    set_error(&gate, Some(describe(&error)));
+                }
             }
         };
         tokio::select! {
@@ -77,8 +85,5 @@ fn describe(error: &IdentityError) -> String {
 }
 
 fn set_error(gate: &GateState, error: Option<String>) {
-    let before = std::mem::replace(&mut *lock(&gate.file_error), error.clone());
-    if let Some(error) = error.filter(|error| Some(error) != before.as_ref()) {
-        tracing::error!(target: target::TRUST, error, "cannot read revocations; the gate keeps its last list");
-    }
+    lock(&gate.list_faults).set_error(ListSource::File, error);
 }

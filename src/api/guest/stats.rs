@@ -46,7 +46,7 @@ pub struct GateStats {
     pub earliest_expiry: Option<SystemTime>,
     /// Digest of its revocations, as in the last line of their file. `None` while it has no list.
     pub revocations: Option<String>,
-    /// Reason why the list is missing or may be outdated.
+    /// Reason why the list is missing or may be outdated, including a loss of entries within the last ten minutes.
     pub revocations_error: Option<String>,
     /// Numbers of refusals by the causes that `docs/reference/guests.md` lists.
     pub refusals: BTreeMap<String, u64>,

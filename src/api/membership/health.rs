@@ -107,7 +107,7 @@ pub enum HealthIssue {
         /// Error of the last attempt to connect, if one has failed.
         error: Option<ConnectError>,
     },
-    /// This node is a gate whose list of revocations is missing or may be outdated.
+    /// This node is a gate whose list of revocations is missing, may be outdated, or has lost entries within ten minutes.
     #[non_exhaustive]
     Revocations {
         /// The cause.

@@ -4,12 +4,14 @@ use std::fs::{self, OpenOptions};
 use std::io::{self, Write};
 use std::path::Path;
 
+use super::mounts::is_mount_point;
 use crate::error::IdentityError;
 use crate::identity::cookie::{sync_directory_of, temporary_path};
 
 /// The users that can read a file.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Readers {
+    /// On Windows, the file inherits the permissions of its directory instead.
     Owner,
     /// The same as before, or the default for a new file.
     Unchanged,
@@ -25,7 +27,14 @@ pub(crate) fn replace(path: &Path, text: &str, readers: Readers) -> Result<(), I
         let _ = fs::remove_file(&temporary);
     }
     sync_directory_of(&target);
-    replaced.map_err(failed)
+    replaced.map_err(|error| failed(with_hint(error, &target)))
+}
+
+fn with_hint(error: io::Error, target: &Path) -> io::Error {
+    if !is_mount_point(target) {
+        return error;
+    }
+    io::Error::new(error.kind(), format!("{error}; a mounted file cannot be replaced, so mount its directory"))
 }
 
 fn write(temporary: &Path, target: &Path, text: &str, readers: Readers) -> io::Result<()> {

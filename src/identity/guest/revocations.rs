@@ -32,12 +32,20 @@ pub struct Revocations {
 
 impl Revocations {
     /// Revokes the credentials of a guest that were issued until a time, usually `SystemTime::now()`. A later entry stays.
-    /// The port of the name is ignored.
+    ///
+    /// The part before the `@` must have the same bytes as in the credential; there are no wildcards. The port is ignored. To
+    /// spare the successor of a credential, pass its [time of issue](crate::guest::GuestCredential::issued).
     pub fn revoke(&mut self, guest: &NodeName, issued_until: SystemTime) {
-        let name = guest.with_port(DEFAULT_PORT).unwrap_or_else(|_| guest.clone());
         let until = Timestamp::from(issued_until);
-        let entry = self.revoked.entry(name).or_insert(until);
+        let entry = self.revoked.entry(without_port(guest)).or_insert(until);
         *entry = until.max(*entry);
+    }
+
+    /// Removes the entry of a guest, which makes its revoked credentials valid again. Returns whether there was one. The port of
+    /// the name is ignored.
+    #[inline]
+    pub fn remove(&mut self, guest: &NodeName) -> bool {
+        self.revoked.remove(&without_port(guest)).is_some()
     }
 
     /// Returns the entries, ordered by name.
@@ -68,6 +76,11 @@ impl Revocations {
 
     pub(crate) fn covers(&self, grant: &Grant) -> bool {
         self.revoked.get(&grant.name).is_some_and(|until| grant.issued <= *until)
+    }
+
+    /// Returns the names whose entries are missing in another list, or have an earlier time there.
+    pub(crate) fn lost_in(&self, next: &Self) -> impl Iterator<Item = &NodeName> {
+        self.revoked.iter().filter(|(name, until)| next.revoked.get(*name) < Some(*until)).map(|(name, _)| name)
     }
 
     pub(crate) fn digest(&self) -> String {
@@ -121,6 +134,10 @@ impl Revocations {
         }
         Ok(list)
     }
+}
+
+fn without_port(guest: &NodeName) -> NodeName {
+    guest.with_port(DEFAULT_PORT).unwrap_or_else(|_| guest.clone())
 }
 
 fn parse_entry(line: &str) -> Option<(NodeName, Timestamp)> {
