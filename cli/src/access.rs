@@ -4,9 +4,10 @@ use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use clap::builder::BoolishValueParser;
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Args, ValueEnum};
-use distribute::error::{AuthError, ConnectError, ParseError};
+use distribute::error::{AuthError, ConnectError, IdentityError, ParseError};
 use distribute::guest::GuestCredential;
 use distribute::node::NodeBuilder;
 use distribute::trust::{AllowList, CertificateNames};
@@ -37,6 +38,9 @@ pub(crate) struct Access {
     /// File with the credential of a guest that may inspect. It replaces the cookie, and --node is then a gate.
     #[arg(long, global = true, env = "DISTRIBUTE_GUEST", value_name = "FILE")]
     pub(crate) guest: Option<PathBuf>,
+    /// Accepts cookies, keys and credentials that other users can read, such as the secrets of systemd or Kubernetes.
+    #[arg(long, global = true, env = "DISTRIBUTE_SHARED_SECRETS", value_parser = BoolishValueParser::new())]
+    shared_secrets: bool,
     /// Name of the cluster.
     #[arg(long, global = true, env = "DISTRIBUTE_CLUSTER", default_value = "default")]
     pub(crate) cluster: String,
@@ -80,7 +84,7 @@ enum Names {
 }
 
 /// Removes the byte order mark, white space or quotes that a variable from a file may have.
-fn trimmed(text: &str) -> &str {
+pub(crate) fn trimmed(text: &str) -> &str {
     text.trim_matches(|c: char| c.is_whitespace() || matches!(c, '\u{feff}' | '"' | '\''))
 }
 
@@ -116,11 +120,19 @@ impl Access {
         }
     }
 
+    pub(crate) fn load_cookie(&self, file: &Path) -> Result<Cookie, IdentityError> {
+        if self.shared_secrets { Cookie::load_shared(file) } else { Cookie::load(file) }
+    }
+
+    pub(crate) fn load_credential(&self, file: &Path) -> Result<GuestCredential, IdentityError> {
+        if self.shared_secrets { GuestCredential::load_shared(file) } else { GuestCredential::load(file) }
+    }
+
     /// Loads the cookie of the cluster.
     pub(crate) fn cookie(&self) -> Result<Cookie, Failure> {
         let cookie = match &self.cookie_file {
             None if std::env::var_os(COOKIE).is_some() => Cookie::from_env(COOKIE),
-            file => Cookie::load(file.as_deref().unwrap_or_else(|| Path::new("cluster.cookie"))),
+            file => self.load_cookie(file.as_deref().unwrap_or_else(|| Path::new("cluster.cookie"))),
         };
         cookie.map_err(|error| {
             let hint = "copy the file of a member, and pass its path with --cookie-file";
@@ -136,7 +148,8 @@ impl Access {
         let identity = match &self.pki {
             Pki { ca: None, cert: None, key: None, .. } => return Ok(self.cookie()?.into()),
             Pki { ca: Some(ca), cert: Some(cert), key: Some(key), name: Some(_), .. } => {
-                Identity::from_pem(ca, cert, key)
+                let load = if self.shared_secrets { Identity::from_pem_shared } else { Identity::from_pem };
+                load(ca, cert, key)
             }
             _ => return Err(Failure::Failed(USAGE, "a PKI needs all of --ca, --cert, --key and --name".to_owned())),
         };
@@ -166,7 +179,7 @@ impl Access {
 
     /// Starts a guest, which looks for a gate among the contacts.
     pub(crate) async fn start_guest(&self, file: &Path) -> Result<Node, Failure> {
-        let credential = GuestCredential::load(file).map_err(invalid)?;
+        let credential = self.load_credential(file).map_err(invalid)?;
         if !credential.may_inspect() {
             return Err(Failure::Failed(USAGE, format!("{} was issued without --inspect", file.display())));
         }

@@ -17,7 +17,7 @@ use crate::output::{FAILED, Failure, Output, USAGE, explain};
 
 #[derive(Subcommand)]
 pub(crate) enum CookieCommand {
-    /// Generates a cookie. Prints it, or writes it to a new file that only its owner can read.
+    /// Generates a cookie. Prints it, or writes it to a new file, which on Unix only its owner can read.
     New {
         /// The new file.
         file: Option<PathBuf>,
@@ -56,7 +56,7 @@ pub(crate) async fn trust(
     output: &Output,
 ) -> Result<(), Failure> {
     let old = access.cookie()?;
-    let new = Cookie::load(new_cookie_file).map_err(|error| Failure::Failed(USAGE, explain(&error)))?;
+    let new = access.load_cookie(new_cookie_file).map_err(|error| Failure::Failed(USAGE, explain(&error)))?;
     if old.fingerprint() == new.fingerprint() {
         return Err(Failure::Failed(USAGE, "both files contain the same cookie".to_owned()));
     }

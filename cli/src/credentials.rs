@@ -1,17 +1,21 @@
 //! The commands that issue, show and revoke the credentials of guests.
 
-use std::fs::File;
-use std::path::{Path, PathBuf};
-use std::time::{Duration, SystemTime};
+pub(crate) mod names;
+mod permissions;
+mod revoke;
+
+use std::path::PathBuf;
+use std::time::Duration;
 
 use clap::{ArgGroup, Args, Subcommand};
-use distribute::NodeName;
-use distribute::guest::{GuestCredential, Revocations};
+use distribute::guest::GuestCredential;
 use serde_json::json;
 
-use crate::access::{Access, invalid, node_name};
-use crate::guests::{expiry, short_name};
-use crate::output::{FAILED, Failure, Output, USAGE, explain, printable, time};
+use self::names::TypedName;
+use self::revoke::Revoke;
+use crate::access::{Access, invalid};
+use crate::guests::expiry;
+use crate::output::{FAILED, Failure, Output, USAGE, explain, printable, time, warn};
 
 #[derive(Subcommand)]
 pub(crate) enum GuestCommand {
@@ -23,25 +27,15 @@ pub(crate) enum GuestCommand {
         file: PathBuf,
     },
     /// Revokes all present credentials of guests, and prints their entries. Without names, prints the whole list.
-    Revoke {
-        /// The guests, such as `till-1@oslo`.
-        #[arg(value_name = "GUEST", value_parser = node_name)]
-        guests: Vec<NodeName>,
-        /// The file that the gates read.
-        #[arg(long, value_name = "FILE")]
-        list: PathBuf,
-        /// Creates the file if it does not exist.
-        #[arg(long)]
-        create: bool,
-    },
+    Revoke(Revoke),
 }
 
 #[derive(Args)]
 #[command(group = ArgGroup::new("permissions").required(true).multiple(true))]
 pub(crate) struct New {
     /// Name of the guest, such as `till-1@oslo`.
-    #[arg(value_name = "GUEST", value_parser = node_name)]
-    holder: NodeName,
+    #[arg(value_name = "GUEST", value_parser = TypedName::parse)]
+    holder: TypedName,
     /// Lifetime, such as `12h` or `90d`, or `never`.
     #[arg(long, value_parser = lifetime)]
     expires: Lifetime,
@@ -54,7 +48,7 @@ pub(crate) struct New {
     /// Lets it inspect the cluster with this tool.
     #[arg(long, group = "permissions")]
     inspect: bool,
-    /// The new file, which only its owner can read. By default, the credential is printed.
+    /// The new file, which on Unix only its owner can read. By default, the credential is printed.
     #[arg(long, value_name = "FILE")]
     out: Option<PathBuf>,
 }
@@ -77,13 +71,13 @@ fn failed(error: impl std::error::Error) -> Failure {
 pub(crate) fn run(command: GuestCommand, access: &Access, output: &Output) -> Result<(), Failure> {
     match command {
         GuestCommand::New(options) => issue(options, access, output),
-        GuestCommand::Show { file } => show(&GuestCredential::load(file).map_err(failed)?, output),
-        GuestCommand::Revoke { guests, list, create } => revoke(&guests, &list, create, output),
+        GuestCommand::Show { file } => show(&access.load_credential(&file).map_err(failed)?, output),
+        GuestCommand::Revoke(options) => options.run(output),
     }
 }
 
 fn issue(options: New, access: &Access, output: &Output) -> Result<(), Failure> {
-    let mut builder = GuestCredential::builder(options.holder, options.expires.0).cluster(&access.cluster);
+    let mut builder = GuestCredential::builder(options.holder.trimmed, options.expires.0).cluster(&access.cluster);
     for method in &options.call {
         builder = builder.call(method.trim());
     }
@@ -97,9 +91,10 @@ fn issue(options: New, access: &Access, output: &Output) -> Result<(), Failure> 
     if !access.has_cookie_option {
         eprintln!("warning: signed with the cookie of the cluster; if the gates have another, pass --cookie-file");
     }
-    for permission in credential.calls().chain(credential.serves()).filter(|permission| is_doubtful(permission)) {
-        eprintln!("warning: {permission:?} may match no method; write `Service.method`, `Service.*` or `feed.NAME.*`");
+    if let Some(doubt) = names::doubt(credential.name()) {
+        warn(format_args!("warning: the name {} is easy to mistake: {doubt}", names::shown(credential.name())));
     }
+    permissions::warn_of_mistakes(&credential);
     match options.out {
         None if output.json => output.json_text(&json!({ "credential": credential.reveal() }).to_string()),
         None => output.text(&credential.reveal()),
@@ -109,12 +104,6 @@ fn issue(options: New, access: &Access, output: &Output) -> Result<(), Failure> 
             show(&credential, output)
         }
     }
-}
-
-/// Recognizes common mistakes. They are no errors, because a method can have any name.
-fn is_doubtful(permission: &str) -> bool {
-    let is_service = permission.starts_with(char::is_uppercase) && !permission.contains('.');
-    is_service || matches!(permission, "feed.*" | "queue.*")
 }
 
 fn show(credential: &GuestCredential, output: &Output) -> Result<(), Failure> {
@@ -134,7 +123,7 @@ fn show(credential: &GuestCredential, output: &Output) -> Result<(), Failure> {
     }
     let listed = |methods: &[&str]| if methods.is_empty() { "-".to_owned() } else { methods.join(", ") };
     let fields = [
-        ("name", short_name(credential.name())),
+        ("name", names::shown(credential.name())),
         ("cluster", credential.cluster().to_owned()),
         ("issued", time(credential.issued())),
         ("expires", expiry(credential.expires())),
@@ -143,37 +132,4 @@ fn show(credential: &GuestCredential, output: &Output) -> Result<(), Failure> {
         ("inspect", if credential.may_inspect() { "yes" } else { "no" }.to_owned()),
     ];
     output.text(&fields.map(|(name, value)| format!("{name:<9}{}\n", printable(&value))).concat())
-}
-
-fn revoke(guests: &[NodeName], path: &Path, may_create: bool, output: &Output) -> Result<(), Failure> {
-    // A new list at a mistyped path would revoke nothing.
-    if !may_create && !path.exists() {
-        return Err(Failure::Failed(USAGE, format!("{} does not exist; --create starts a new list", path.display())));
-    }
-    let is_change = !guests.is_empty() || !path.exists();
-    let _lock = is_change.then(|| lock(path)).transpose()?;
-    let mut list = if path.exists() { Revocations::load(path).map_err(failed)? } else { Revocations::default() };
-    for guest in guests {
-        list.revoke(guest, SystemTime::now());
-    }
-    if is_change {
-        list.save(path).map_err(failed)?;
-    }
-    let is_shown =
-        |name: &NodeName| guests.is_empty() || guests.iter().any(|guest| short_name(guest) == short_name(name));
-    for (name, until) in list.iter().filter(|(name, _)| is_shown(name)) {
-        let text = format!("{} is revoked, if it was issued until {}", short_name(name), time(until));
-        output.line(&json!({ "name": name, "issued_until": time(until) }), |_| text)?;
-    }
-    Ok(())
-}
-
-/// Keeps two processes from losing each other's entries. The list itself cannot be locked, because it is replaced.
-fn lock(list: &Path) -> Result<File, Failure> {
-    let mut path = list.canonicalize().unwrap_or_else(|_| list.into()).into_os_string();
-    path.push(".lock");
-    // Another user may have created it.
-    let opened = File::create(&path).or_else(|error| File::open(&path).map_err(|_| error));
-    let locked = opened.and_then(|file| file.lock().map(|()| file));
-    locked.map_err(|error| Failure::Failed(FAILED, format!("cannot lock {}: {error}", path.display())))
 }

@@ -6,13 +6,9 @@ use distribute::NodeName;
 use distribute::inspect::{InspectionClient, PageRequest};
 
 use crate::cluster::{Cluster, Unanswered, each};
+use crate::credentials::names;
 use crate::output::{Failure, Output, duration, natural, time};
 use crate::show::answers;
-
-/// Returns the name of a guest as it was issued, without a port.
-pub(crate) fn short_name(guest: &NodeName) -> String {
-    guest.as_str().rsplit_once(':').map_or_else(String::new, |(name, _)| name.to_owned())
-}
 
 pub(crate) fn expiry(expires: Option<SystemTime>) -> String {
     let Some(at) = expires else { return "never".to_owned() };
@@ -35,7 +31,7 @@ pub(crate) async fn run(cluster: &Cluster, prefix: &str, output: &Output) -> Res
     guests.sort_by_cached_key(|guest| natural(&guest.name));
     output.list(&guests, ["GUEST", "GATE", "ADDRESS", "EXPIRES"], |guest| {
         [
-            short_name(&guest.name) + if guest.only_inspects { " (operator)" } else { "" },
+            names::shown(&guest.name) + if guest.only_inspects { " (operator)" } else { "" },
             guest.gate.to_string(),
             guest.address.map_or_else(|| "tunnel".to_owned(), |address| address.to_string()),
             expiry(guest.expires),

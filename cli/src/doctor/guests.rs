@@ -1,17 +1,22 @@
 //! Faults of gates, and the checks that a guest cannot make.
 
+use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 
 use distribute::NodeName;
-use distribute::guest::GateStats;
-use distribute::inspect::InspectionClient;
+use distribute::guest::{GateStats, GuestInfo};
+use distribute::inspect::{InspectionClient, PageRequest};
 
 use super::finding::Finding;
 use super::finding::Severity::{Note, Problem, Warning};
 use crate::cluster::{Cluster, each};
+use crate::credentials::names;
 use crate::guests::expiry;
 
 const SOON: Duration = Duration::from_secs(3 * 24 * 3600);
+
+/// Time within which a gate ends the session of a guest that has moved to another one.
+const MOVING_TIME: Duration = Duration::from_secs(5);
 
 pub(super) fn omitted() -> impl Iterator<Item = Finding> {
     let checks = [
@@ -24,9 +29,11 @@ pub(super) fn omitted() -> impl Iterator<Item = Finding> {
 
 pub(super) async fn findings(cluster: &Cluster, members: &[&NodeName]) -> Vec<Finding> {
     let ask = async |member: &NodeName| cluster.ask(member, InspectionClient::GATES, ()).await.unwrap_or_default();
-    let gates: Vec<_> =
-        each(members.iter().copied().cloned(), ask).await.into_iter().flat_map(|(_, gates)| gates).collect();
+    let responses = each(members.iter().copied().cloned(), ask).await;
+    let (hosts, gates): (Vec<_>, Vec<_>) = responses.into_iter().filter(|(_, gates)| !gates.is_empty()).unzip();
+    let gates = gates.concat();
     let mut findings: Vec<_> = gates.iter().flat_map(of_gate).collect();
+    findings.extend(of_guests(cluster, &hosts).await);
     let lists: Vec<_> = gates.iter().filter_map(|gate| Some((&gate.name, gate.revocations.as_ref()?))).collect();
     if lists.iter().any(|(_, digest)| *digest != lists[0].1) {
         let advice = "A revoked guest can use a gate with an older list. The last line of a file has its digest.";
@@ -37,10 +44,56 @@ pub(super) async fn findings(cluster: &Cluster, members: &[&NodeName]) -> Vec<Fi
     findings
 }
 
+/// Returns the sessions of each guest, without operators, because an operator may have several.
+async fn sessions(cluster: &Cluster, members: &[NodeName]) -> BTreeMap<NodeName, Vec<GuestInfo>> {
+    let ask = async |member: &NodeName| {
+        cluster.list(member, InspectionClient::GUESTS, PageRequest::default()).await.unwrap_or_default()
+    };
+    let guests = each(members.iter().cloned(), ask).await.into_iter().flat_map(|(_, guests)| guests);
+    let mut by_name = BTreeMap::<_, Vec<_>>::new();
+    for guest in guests.filter(|guest| !guest.only_inspects) {
+        by_name.entry(guest.name.clone()).or_default().push(guest);
+    }
+    by_name
+}
+
+async fn of_guests(cluster: &Cluster, members: &[NodeName]) -> Vec<Finding> {
+    let mut guests = sessions(cluster, members).await;
+    let mut findings = Vec::new();
+    for name in guests.keys().filter(|name| names::has_invisible_character(name)) {
+        let text = format!("{} has an invisible character", names::shown(name));
+        findings.push(Finding::new(Note, "guest-name", name, text, "To revoke it, use the name in parentheses."));
+    }
+    guests.retain(|_, sessions| sessions.len() > 1);
+    if guests.is_empty() {
+        return findings;
+    }
+    tokio::time::sleep(MOVING_TIME).await;
+    for (name, sessions) in sessions(cluster, members).await {
+        if sessions.len() > 1 && guests.contains_key(&name) {
+            findings.push(at_two_gates(&name, &sessions));
+        }
+    }
+    findings
+}
+
+fn at_two_gates(name: &NodeName, sessions: &[GuestInfo]) -> Finding {
+    let place = |guest: &GuestInfo| match guest.address {
+        Some(address) => format!("{} from {address}", guest.gate),
+        None => format!("{} through a tunnel", guest.gate),
+    };
+    let places: Vec<_> = sessions.iter().map(place).collect();
+    let text = format!("it is connected to {}", places.join(", and to "));
+    let advice =
+        "Its credential may be copied, or two devices have one name. Revoke it, and issue one for each device.";
+    Finding::new(Warning, "guest-at-two-gates", name, text, advice)
+}
+
 fn of_gate(gate: &GateStats) -> Vec<Finding> {
     let mut findings = Vec::new();
     if let Some(error) = &gate.revocations_error {
-        let advice = "Restore the file from another gate, or check the code that calls `Gate::set_revocations`.";
+        let advice = "Restore the file from another gate, or check the code that calls `Gate::set_revocations`. \
+                      The report of a lost entry ends after ten minutes.";
         findings.push(Finding::new(Problem, "revocations-unavailable", &gate.name, error, advice));
     }
     if gate.earliest_expiry.is_some_and(|at| at < SystemTime::now() + SOON) {

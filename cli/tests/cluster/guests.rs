@@ -105,3 +105,137 @@ async fn operator_inspects_through_a_gate_until_it_is_revoked() {
     kit::until("the gate reads its file", || gate.stats().revocations != before).await;
     check(&cluster, &ann("members"), 3, "the credential is revoked");
 }
+
+/// Returns the names in the file `list`, without their ports.
+fn listed(cluster: &Cluster) -> Vec<String> {
+    let list = Revocations::load(cluster.file("list")).unwrap();
+    list.iter().map(|(name, _)| name.as_str().replace(":4370", "")).collect()
+}
+
+#[test]
+fn each_name_is_revoked_by_its_bytes_or_its_escapes_or_its_file() {
+    let cluster = Cluster::new();
+    for (name, escaped) in [
+        ("\u{feff}a@b", "/U+FEFF/a@b"),
+        ("\u{feff}@b", "/U+FEFF/@b"),
+        ("'a'@b", "/U+0027/a/U+0027/@b"),
+        ("\u{e4}U+41\u{200b}@b", "/U+00E4/U+41/U+200B/@b"),
+        ("a\u{308}@b", "a/U+0308/@b"),
+        ("*@b", "*@b"),
+        ("%2A@b", "%2A@b"),
+    ] {
+        GuestCredential::builder(name, None).issue(&Cookie::generate()).unwrap().save(cluster.file("guest")).unwrap();
+        check(&cluster, "guest show guest", 0, escaped);
+        for (argument, is_doubtful) in [(name, true), (escaped, true), ("--credential guest", false)] {
+            Revocations::default().save(cluster.file("list")).unwrap();
+            let (_, _, warnings) = cluster.run(&format!("guest revoke {argument} --list list"));
+            assert_eq!(warnings.contains("may match no guest"), is_doubtful, "{argument}: {warnings}");
+            let listed = listed(&cluster);
+            assert!(listed.contains(&name.to_owned()) && (argument == name || listed.len() == 1), "{listed:?}");
+        }
+        check(&cluster, &format!("guest revoke {name} --remove --list list"), 0, "is removed");
+    }
+    check(&cluster, "guest revoke \u{feff}a@b --list list", 0, "may mean a@b");
+    assert_eq!(listed(&cluster), ["a@b", "\u{feff}a@b"]);
+    check(&cluster, "guest revoke A@b --list list", 0, "similar name a@b");
+    check(&cluster, "guest revoke /U+D800/@b --list list", 2, "invalid");
+    let warnings = |len| cluster.run(&format!("guest revoke {}@b --list list", "c".repeat(len))).2;
+    assert!(warnings(198).is_empty() && warnings(199).contains("200 bytes"));
+}
+
+#[test]
+fn entry_is_lowered_or_removed_and_spares_a_successor() {
+    let cluster = Cluster::new();
+    let issued = ["old", "new"].map(|file| {
+        check(&cluster, &format!("guest new a@b --expires 1h --inspect --out {file}"), 0, "");
+        GuestCredential::load(cluster.file(file)).unwrap().issued()
+    });
+    let shown: serde_json::Value = serde_json::from_str(&cluster.run("guest show old --json").1).unwrap();
+    let until_old = format!("a@b --issued-until {}", shown["issued"].as_str().unwrap());
+    for (arguments, status, text, revoked) in [
+        ("--create --credential old", 0, "is revoked", [true, false]),
+        ("a@b --issued-until 2999-01-01T00:00:00Z", 0, "in the future", [true, true]),
+        ("", 0, "in the future", [true, true]),
+        ("--credential old", 0, "keeps its later entry", [true, true]),
+        ("--credential old --replace", 0, "is revoked", [true, false]),
+        ("a@b c@d --remove", 1, "c@d has no entry", [true, false]),
+        ("--remove", 2, "GUEST", [true, false]),
+        ("a@b:7 --remove", 0, "is removed", [false, false]),
+        (&until_old, 0, "is revoked", [true, false]),
+    ] {
+        check(&cluster, &format!("guest revoke --list list {arguments}"), status, text);
+        let list = Revocations::load(cluster.file("list")).unwrap();
+        assert_eq!(issued.map(|issued| list.iter().any(|(_, until)| issued <= until)), revoked, "{arguments}");
+    }
+}
+
+#[test]
+fn only_doubtful_permissions_cause_warnings() {
+    let cluster = Cluster::new();
+    let warnings = |options: &str| cluster.run(&format!("guest new a@b -c cookie --expires 1h {options}")).2;
+    let valid = "ping,Meter.*,Mail.send,Feed.list,shop.Meter.read,feed.a.*,feed.a.b.publish,queue.a.send,queue.send.*";
+    assert_eq!(warnings(&format!("--call {valid} --serve Pump.stop")), "");
+    let doubtful = "feed.tariffs,feed.*,feed.subscribe,feed..publish,feed.a.send,feed.a.subscribe.*,feeds.a.publish,\
+                    Feed.a.publish,tariffs.subscribe,queue.a,queue.a.receive,Meter,Meter.,Meter.Report,Meter.report(),\
+                    Meter.report.*,meter::report,\u{feff}Meter.*,inspect";
+    let text = warnings(&format!("--call {doubtful} --serve feed.a.publish"));
+    for permission in doubtful.split(',').chain(["feed.a.publish"]) {
+        assert!(text.contains(&format!("{permission:?} may match no method")), "{permission}: {text}");
+    }
+}
+
+#[cfg(unix)]
+#[test]
+fn secrets_that_the_group_can_read_need_an_option() {
+    let cluster = Cluster::new();
+    let issue = "guest new a@b --expires 1h --call ping";
+    check(&cluster, &format!("{issue} --out guest"), 0, "");
+    for file in ["guest", "cookie"] {
+        std::fs::set_permissions(cluster.file(file), std::os::unix::fs::PermissionsExt::from_mode(0o440)).unwrap();
+    }
+    for (command, status, text) in
+        [(issue, 0, "BEGIN"), ("guest show guest", 0, "a@b"), ("members --guest guest", 2, "without --inspect")]
+    {
+        assert!(cluster.run(command).2.contains("--shared-secrets"), "{command}");
+        check(&cluster, &format!("{command} --shared-secrets"), status, text);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn doctor_reports_a_copied_credential_and_doubtful_lists() {
+    let mut cluster = Cluster::new();
+    cluster.add("a@127.0.0.1:0", "");
+    let member = cluster.join(Node::builder("b@127.0.0.1:0")).await;
+    let cookie = Cookie::generate();
+    let copied = GuestCredential::builder("\u{feff}till@shop", None).call("ping").issue(&cookie).unwrap();
+    let operator = GuestCredential::builder("ann@office", None).inspect().issue(&cookie).unwrap();
+    let mut list = Revocations::default();
+    list.revoke(&"lost@shop".parse().unwrap(), std::time::SystemTime::now());
+    let mut gates = Vec::new();
+    let mut guests = Vec::new();
+    for _ in 0..2 {
+        let gate = member.gate("gate@127.0.0.1:0", cookie.clone()).start().await.unwrap();
+        gate.set_revocations(list.clone());
+        for credential in [&copied, &operator] {
+            guests.push(Node::guest(credential.clone()).join(gate.node().name()).start().await.unwrap());
+        }
+        gates.push(gate);
+    }
+    cluster.until("guests", |rows| rows.len() == guests.len());
+    gates[0].set_revocations(Revocations::default());
+    gates[1].set_revocations_error("no host");
+    let expected = [
+        ("guest-at-two-gates", gates[1].node().name().as_str()),
+        ("guest-name", "/U+FEFF/till@shop"),
+        ("revocations-unavailable", "lost@shop"),
+        ("revocations-unavailable", "no host"),
+    ];
+    cluster.until("doctor", |findings| {
+        assert!(!texts(findings, "subject").contains(&operator.name().as_str()));
+        expected.iter().all(|(cause, text)| {
+            findings
+                .iter()
+                .any(|finding| finding["cause"] == *cause && finding["text"].as_str().unwrap().contains(text))
+        })
+    });
+}
