@@ -38,7 +38,11 @@ pub(crate) struct Admitted {
 
 impl AdmissionControl {
     pub(crate) fn new(config: &Config) -> Self {
-        let limits = Limits { slots: config.admission.max_handshakes, reserved: config.admission.reserved_handshakes };
+        let limits = Limits {
+            slots: config.admission.max_handshakes,
+            reserved: config.admission.reserved_handshakes,
+            is_gate: config.role == Role::Gate,
+        };
         Self {
             admission: Admission::new(limits),
             addresses: BTreeMap::new(),
@@ -125,6 +129,10 @@ impl NodeTask {
             if is_virtual(from) {
                 // Only members can use a relay or the channel of a tunnel.
                 return true;
+            }
+            #[cfg(feature = "guests")]
+            if self.shared.config.role == Role::Gate {
+                return incoming.is_marked_for(&self.shared.tls);
             }
             let possible = members.get_or_insert_with(|| possible_addresses(self.shared.members.snapshot(), addresses));
             possible.contains(&from.to_canonical())

@@ -14,6 +14,9 @@
 //!
 //! Addresses of members are never ignored, because an attacker that shares an address with members could otherwise lock
 //! them out. After too many failures, however, such an address cannot use the reserved slots.
+//!
+//! Whole fleets reach a gate from one address. A gate therefore treats a guest like a member if its first packet is
+//! marked for this gate, and admits the other handshakes of a throttled source at a limited rate.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::IpAddr;
@@ -30,6 +33,12 @@ pub(crate) const FAILURES_WINDOW: Duration = Duration::from_secs(10);
 /// Time for which a source is ignored after too many failures.
 pub(crate) const IGNORE_DURATION: Duration = Duration::from_secs(10);
 
+/// Number of handshakes that a throttled source may start on a gate at once.
+const THROTTLED_BURST: u32 = 128;
+
+/// Interval of its further handshakes.
+const THROTTLED_INTERVAL: Duration = Duration::from_millis(250);
+
 /// Maximum number of sources whose failures are remembered. The ones with the latest failures are kept.
 pub(crate) const MAX_SOURCES: usize = 4096;
 
@@ -39,6 +48,8 @@ pub(crate) struct Limits {
     pub(crate) slots: usize,
     /// Additional slots for addresses of members.
     pub(crate) reserved: usize,
+    /// Whether a throttled source keeps a limited rate.
+    pub(crate) is_gate: bool,
 }
 
 /// Decision about a first packet.
@@ -89,6 +100,20 @@ struct FailureRecord {
     /// Times of the last failures, at most [`MAX_FAILURES`].
     failures: VecDeque<Instant>,
     ignored_until: Option<Instant>,
+    /// End of the schedule from which each throttled handshake takes [`THROTTLED_INTERVAL`].
+    paid_at: Option<Instant>,
+}
+
+impl FailureRecord {
+    /// Returns whether the rate allows a handshake. A forged address must not use it up, so only a validated one counts.
+    fn try_handshake(&mut self, is_validated: bool, now: Instant) -> bool {
+        let paid_at = self.paid_at.unwrap_or(now).max(now) + THROTTLED_INTERVAL;
+        let is_allowed = paid_at <= now + THROTTLED_BURST * THROTTLED_INTERVAL;
+        if is_allowed && is_validated {
+            self.paid_at = Some(paid_at);
+        }
+        is_allowed
+    }
 }
 
 /// Admission control of one node.
@@ -159,13 +184,16 @@ impl Admission {
         is_member: impl FnOnce() -> bool,
         now: Instant,
     ) -> AdmissionDecision {
-        let Limits { slots, reserved } = self.limits;
+        let Limits { slots, reserved, is_gate } = self.limits;
         let is_throttled = self.validated_failures.get(&source).is_some_and(|record| record.ignored_until > Some(now));
         let is_full = self.regular >= slots;
         let is_member = (is_throttled || is_full) && is_member();
         if is_throttled && !is_member {
-            self.counters.ignored_throttled += 1;
-            return AdmissionDecision::Ignore;
+            let record = self.validated_failures.get_mut(&source).filter(|_| is_gate);
+            if !record.is_some_and(|record| record.try_handshake(is_validated, now)) {
+                self.counters.ignored_throttled += 1;
+                return AdmissionDecision::Ignore;
+            }
         }
         let needs_validation = is_throttled || self.unvalidated_failures.get(&source).is_some_and(|until| *until > now);
         match is_validated {
@@ -200,7 +228,10 @@ impl Admission {
         }
         let record = self.validated_failures.touch(source, FailureRecord::default);
         if record.ignored_until > Some(now) {
-            // This handshake was admitted before the source was throttled.
+            if self.limits.is_gate {
+                // Each end of the throttling would allow a burst beside the rate.
+                record.ignored_until = Some(now + IGNORE_DURATION);
+            }
             return;
         }
         record.failures.push_back(now);
@@ -235,6 +266,10 @@ impl<T> LruMap<T> {
         self.entries.get(source).map(|(_, value)| value)
     }
 
+    fn get_mut(&mut self, source: &Source) -> Option<&mut T> {
+        self.entries.get_mut(source).map(|(_, value)| value)
+    }
+
     fn touch(&mut self, source: Source, make: impl FnOnce() -> T) -> &mut T {
         self.last += 1;
         let seq = self.last;
@@ -259,7 +294,7 @@ impl<T> LruMap<T> {
 mod tests {
     use super::*;
 
-    const LIMITS: Limits = Limits { slots: 8, reserved: 2 };
+    const LIMITS: Limits = Limits { slots: 8, reserved: 2, is_gate: false };
 
     fn v4(last: u8) -> IpAddr {
         [10, 0, 0, last].into()
@@ -311,7 +346,7 @@ mod tests {
     #[test]
     fn single_handshake_slot_requires_address_validation() {
         let now = Instant::now();
-        let mut admission = Admission::new(Limits { slots: 1, reserved: 0 });
+        let mut admission = Admission::new(Limits { slots: 1, reserved: 0, is_gate: false });
         assert_eq!(admission.on_first_packet(v4(1), false, || true, now), AdmissionDecision::Retry);
         assert_eq!(
             admission.on_first_packet(v4(1), true, || true, now),
@@ -387,6 +422,26 @@ mod tests {
         );
         let AdmissionStats { failed, ignored_throttled, sources_throttled, .. } = *ten.counters();
         assert_eq!((failed, ignored_throttled, sources_throttled), (10, 4, 1));
+    }
+
+    #[test]
+    fn gate_limits_the_rate_of_a_throttled_source() {
+        let start = Instant::now();
+        let mut admission = Admission::new(Limits { is_gate: true, ..LIMITS });
+        (0..10).for_each(|_| admission.record_failure(v4(1), true, start));
+        for _ in 0..200 {
+            assert_eq!(admission.on_first_packet(v4(1), false, || false, start), AdmissionDecision::Retry);
+        }
+        for (millis, expected) in [(0, 128), (249, 0), (250, 1), (9_250, 36), (18_250, 36)] {
+            let now = later(start, millis);
+            let mut admitted = 0;
+            while let AdmissionDecision::Admit(slot) = admission.on_first_packet(v4(1), true, || false, now) {
+                admission.record_failure(v4(1), true, now);
+                admission.release(slot);
+                admitted += 1;
+            }
+            assert_eq!(admitted, expected, "{millis}");
+        }
     }
 
     /// An attacker can forge source addresses, but cannot have another source ignored.

@@ -175,6 +175,14 @@ impl Tls {
 }
 
 impl Credentials {
+    /// Returns the bytes that follow `nonce` in the first connection id of a guest. They tell a gate before the handshake that
+    /// the guest knows the public key of the authority, which no handshake contains. They only affect admission control.
+    pub(crate) fn guest_mark(&self, nonce: &[u8]) -> Option<[u8; 8]> {
+        let Roots::Guests { anchor, .. } = self.trust.roots() else { return None };
+        let hash = Sha256::new_with_prefix("distribute guest mark").chain_update(&anchor.subject_public_key_info);
+        hash.chain_update(nonce).finalize().first_chunk().copied()
+    }
+
     /// Returns the grant of this node, if it is a guest.
     pub(crate) fn grant(&self) -> Option<Grant> {
         Grant::parse(&text_of(&self.leaf.key.cert[0], GUEST_SCHEME)?).ok()
