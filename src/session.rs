@@ -104,6 +104,10 @@ pub(crate) trait SessionConnection: Any + Send + Sync {
     /// Returns true if the current task will write a [`Lane::Calls`] itself, so that its writer needs no signal.
     fn defer(&self, lane: usize) -> bool;
 
+    /// Tells a guest the impairment of this gate.
+    #[cfg(feature = "guests")]
+    fn announce_impairment(&self, impairment: u8);
+
     /// Closes the connection immediately.
     fn close(&self, code: CloseCode);
 
@@ -144,6 +148,9 @@ pub(crate) struct Session {
     /// The permissions of the guest, in a session between a guest and a gate.
     #[cfg(feature = "guests")]
     pub(crate) grant: Option<Arc<Grant>>,
+    /// The impairment that the gate has announced to this guest.
+    #[cfg(feature = "guests")]
+    pub(crate) gate_impairment: std::sync::atomic::AtomicU8,
     /// Largest body that both sides accept, in bytes.
     pub(crate) max_message: usize,
     /// Messages from this node that the peer could not decode.
@@ -237,6 +244,8 @@ impl Session {
             direct_error: Mutex::default(),
             #[cfg(feature = "guests")]
             grant: peer.grant.clone(),
+            #[cfg(feature = "guests")]
+            gate_impairment: 0.into(),
             max_message: config.max_message_size.min(peer.max_message as usize),
             refusals: UndecodableCounts::default(),
             unreadable: AtomicU64::new(0),

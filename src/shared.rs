@@ -200,6 +200,10 @@ impl Shared {
             mailbox_limits: (&self.limits).into(),
             frame_budget: self.config.flow_control.large_message_budget_per_peer,
             purpose: self.purpose,
+            #[cfg(feature = "guests")]
+            gate_impairment: self.uplink().map_or(0, guests::Uplink::impairment),
+            #[cfg(not(feature = "guests"))]
+            gate_impairment: 0,
         }
     }
 

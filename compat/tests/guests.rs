@@ -1,7 +1,9 @@
 //! Released members beside guests and gates, which run in the process of the test.
 
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use distribute::discovery::{Discovery, Seed};
 use distribute::error::{AuthError, ConnectError, GuestRefusal};
 use distribute::guest::{self, GuestCredential, Revocations};
 use distribute::node::NodeBuilder;
@@ -106,4 +108,39 @@ async fn released_member_reaches_a_guest_that_moves_and_restarts_in_1970() {
     let pump = start(1).await;
     assert_eq!(reached_gate().sessions(), [pump.id()]);
     caller.stop();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "run compat/check.sh"]
+async fn impaired_gate_keeps_a_released_guest_and_loses_a_new_one_to_a_released_gate() {
+    #[derive(Clone, Default)]
+    struct Later(Arc<OnceLock<Seed>>);
+
+    impl Discovery for Later {
+        async fn seeds(&self) -> std::io::Result<Vec<Seed>> {
+            Ok(Vec::from_iter(self.0.get().cloned()))
+        }
+    }
+
+    if released() < [0, 1, 3] {
+        return;
+    }
+    let cluster = Cluster::new();
+    crate::since_0_1_3::write_files_of_guests(&cluster, Released);
+    let cookie = Cookie::load(cluster.path().join("guests.cookie")).unwrap();
+    let unready = Node::builder("member@127.0.0.1:0").cookie(Cookie::generate()).bootstrap_expect(2);
+    let gate = unready.start().await.unwrap().gate("gate@127.0.0.1:0", cookie.clone()).start().await.unwrap();
+    gate.set_revocations(Revocations::default());
+    let process = cluster.start(Released, "device", "");
+    assert!(process.run(format!("guests connect pump.guest {}", gate.node().name())).is_null());
+    let released_gate: NodeName = process.run("guests gate").as_str().unwrap().parse().unwrap();
+
+    let later = Later::default();
+    let credential = GuestCredential::builder("new@site", None).issue(&cookie).unwrap();
+    let guest = Node::guest(credential).join(gate.node().name()).discover(later.clone()).start().await.unwrap();
+    guest.ready().await.unwrap();
+    later.0.set(Seed::Node(released_gate.clone())).unwrap();
+    until("the new guest has moved", || guest.sessions().iter().map(|gate| gate.name()).eq([&released_gate]));
+    until("the released guest remains", || gate.guests().len() == 1);
+    assert_eq!(gate.node().stats().events.sessions_started, 2);
 }

@@ -6,6 +6,7 @@ pub(crate) mod extension;
 pub(crate) mod gate;
 mod list_file;
 pub(crate) mod presence;
+pub(crate) mod reach;
 pub(crate) mod stats;
 mod stop;
 

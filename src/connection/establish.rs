@@ -329,11 +329,12 @@ fn channel(shared: &Shared, connection: &Connection) -> Result<TlsContext, AuthE
 pub(super) async fn dial_tunnel(
     shared: &Arc<Shared>,
     address: SocketAddr,
+    gate_impairment: u8,
 ) -> Result<Box<EstablishedConnection>, SetupFailure> {
     let connection = shared.endpoint().ok_or(ConnectError::Shutdown)?.dial_anyone(&shared.tls, address).await?;
     let trust = shared.tls.version();
     let channel = channel(shared, &connection).map_err(ConnectError::Auth)?;
-    let local = LocalHello { purpose: Purpose::Tunnel, ..shared.local() };
+    let local = LocalHello { purpose: Purpose::Tunnel, gate_impairment, ..shared.local() };
     let (machine, hello) = Handshake::identify(local, channel, SessionCounters::default());
     let exchange =
         HelloExchange { shared, judge: Judge::Tunnel(&|_| Ok(())), connection, role: HandshakeRole::Dialler, trust };

@@ -10,7 +10,7 @@ use crate::identity::guest::Grant;
 use crate::proto::guest::allows_purpose;
 use crate::proto::peer::{Rejection, VerifiedPeer};
 use crate::shared::Shared;
-use crate::shared::guests::{GateState, RoleState};
+use crate::shared::guests::{GateState, Opening, RoleState};
 use crate::transport::Connection;
 use crate::util::clock::now;
 use crate::util::sync::lock;
@@ -45,7 +45,7 @@ pub(super) fn admit(
     let name = peer.id.name().clone();
     let grant = connection.peer(&shared.tls).ok().and_then(|certificate| certificate.grant());
     let proven = grant.as_ref().map_or(&name, |grant| &grant.name).clone();
-    let grant = check(gate, grant, &name).map_err(|refusal| {
+    let grant = check(shared, gate, grant, &peer).map_err(|refusal| {
         record(shared, &proven, refusal);
         Rejection { code: CloseCode::GUEST_REFUSED, reason: vec![refusal as u8] }
     })?;
@@ -61,14 +61,36 @@ pub(super) fn admit(
     Ok(peer)
 }
 
-fn check(gate: &GateState, grant: Option<Grant>, name: &NodeName) -> Result<Arc<Grant>, GuestRefusal> {
-    let grant = grant.filter(|grant| grant.is_for(name)).ok_or(GuestRefusal::InvalidCredential)?;
+fn check(
+    shared: &Shared,
+    gate: &GateState,
+    grant: Option<Grant>,
+    peer: &VerifiedPeer,
+) -> Result<Arc<Grant>, GuestRefusal> {
+    let grant = grant.filter(|grant| grant.is_for(peer.id.name())).ok_or(GuestRefusal::InvalidCredential)?;
     // First, so that a revoked credential does not use up the quota of its successor.
     gate.check(&grant)?;
+    if !is_open_for(shared, gate, &grant) {
+        return Err(GuestRefusal::NotOpen);
+    }
+    if !lock(&gate.impairment).admits(peer.gate_impairment) {
+        return Err(GuestRefusal::AlsoCutOff);
+    }
     if !lock(&gate.quotas).try_connect(&grant.name, now()) {
         return Err(GuestRefusal::TooManyConnections);
     }
     Ok(Arc::new(grant))
+}
+
+fn is_open_for(shared: &Shared, gate: &GateState, grant: &Grant) -> bool {
+    let opening = *lock(&gate.opening);
+    match opening {
+        Opening::Closed => false,
+        Opening::WithMethods { latest } => {
+            now() >= latest || grant.calls.is_empty() || shared.methods.serves_any(|method| grant.may_call(method))
+        }
+        Opening::Open => true,
+    }
 }
 
 fn record(shared: &Shared, guest: &NodeName, refusal: GuestRefusal) {
@@ -77,6 +99,9 @@ fn record(shared: &Shared, guest: &NodeName, refusal: GuestRefusal) {
         GuestRefusal::Revoked => "revoked",
         GuestRefusal::NotYetValid => "not_yet_valid",
         GuestRefusal::NoRevocations => "no_revocations",
+        GuestRefusal::NotOpen => "not_open",
+        // The guest keeps its session, so nothing has failed.
+        GuestRefusal::AlsoCutOff => return,
         GuestRefusal::TooManyConnections => "connections",
         GuestRefusal::InvalidCredential | GuestRefusal::OtherIssuer | GuestRefusal::NotAGate => "credential",
     };

@@ -268,6 +268,15 @@ impl ConnectionDriver {
                     lock(&shared.node_balancer).on_casts_piled_up(&session.peer, now());
                 }
             }
+            #[cfg(feature = "guests")]
+            ControlFrame::GateImpaired { impairment } => {
+                if let Some(uplink) = self.shared.upgrade().as_ref().and_then(|shared| shared.uplink()) {
+                    session.gate_impairment.store(impairment.try_into().unwrap_or(u8::MAX), Ordering::Relaxed);
+                    uplink.impairment_changed.notify_one();
+                }
+            }
+            #[cfg(not(feature = "guests"))]
+            ControlFrame::GateImpaired { .. } => {}
             ControlFrame::CallsDrained => self.is_drained.store(true, Ordering::Release),
             // If the node task is busy, the peer asks another relay, or repeats hole punching.
             frame @ (ControlFrame::RelayRequest { .. }

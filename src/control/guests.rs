@@ -1,16 +1,26 @@
-//! The part of a gate in the node task: refused connections, and casts that outlive their session.
+//! The part of a gate in the node task: new and refused connections, and casts that outlive their session.
 
 use std::time::Duration;
 
 use super::NodeTask;
 use crate::error::ConnectError;
 use crate::session::Session;
+use crate::util::sync::lock;
 use crate::util::tasks::SpawnBoxed;
 
 /// Time that casts may outlive a session, so that a guest can cast and then stop.
 const CAST_GRACE: Duration = Duration::from_secs(3);
 
 impl NodeTask {
+    /// Tells a new guest that this gate is impaired, if it is.
+    pub(super) fn announce_impairment_to(&self, session: &Session) {
+        let Some(gate) = self.shared.gate() else { return };
+        let impairment = lock(&gate.impairment);
+        if let Some(connection) = session.connection().filter(|_| impairment.announced() > 0) {
+            connection.announce_impairment(impairment.announced());
+        }
+    }
+
     /// Counts a handshake that has failed before the name of its guest was proven.
     pub(super) fn count_unknown_guest(&self, error: &ConnectError) {
         if let ConnectError::Auth(_) = error {

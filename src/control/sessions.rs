@@ -195,6 +195,8 @@ impl NodeTask {
         let driver = self.driver(connection);
         let Some((session, driver)) = self.sessions.get(&session).cloned().zip(driver) else { return };
         session.attach(driver.clone());
+        #[cfg(feature = "guests")]
+        self.announce_impairment_to(&session);
         // The driver may be closing already, with its `Stopping` command still queued. It does not detach twice.
         if driver.is_stopping() {
             session.detach(connection, driver.stop_code());

@@ -28,6 +28,12 @@ pub enum GuestRefusal {
     /// The address belongs to a member or to another program.
     #[error("the node at this address is no gate; gates have their own port")]
     NotAGate = 8,
+    /// The program of the gate is still adding its methods.
+    #[error("the gate is not open yet")]
+    NotOpen = 9,
+    /// The guest has asked to move from a gate that is cut off, and stays there.
+    #[error("this gate is also cut off from its cluster")]
+    AlsoCutOff = 10,
 }
 
 impl GuestRefusal {
@@ -40,6 +46,8 @@ impl GuestRefusal {
             Self::NoRevocations,
             Self::TooManyConnections,
             Self::InvalidCredential,
+            Self::NotOpen,
+            Self::AlsoCutOff,
         ];
         sent.into_iter().find(|refusal| reason == [*refusal as u8])
     }

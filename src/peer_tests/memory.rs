@@ -37,6 +37,8 @@ fn peer(n: u64) -> VerifiedPeer {
     VerifiedPeer {
         #[cfg(feature = "guests")]
         grant: None,
+        #[cfg(feature = "guests")]
+        gate_impairment: 0,
         id: NodeId::new(NodeName::parse(&format!("n{n}@10.0.0.1")).unwrap(), 1),
         fingerprint: [0; 32],
         certificate: [0; 32],

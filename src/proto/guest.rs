@@ -4,6 +4,7 @@
 //! disabled in the settings of QUIC.
 #![deny(clippy::wildcard_enum_match_arm, clippy::match_wildcard_for_single_variants)]
 
+pub(crate) mod impairment;
 pub(crate) mod quotas;
 
 use std::time::Duration;
@@ -91,6 +92,7 @@ pub(crate) fn on_control_frame(frame: &ControlFrame) -> Result<Handling, CloseCo
         | ControlFrame::GoAway { .. }
         | ControlFrame::GoAwayAck
         | ControlFrame::CallsDrained
+        | ControlFrame::GateImpaired { .. }
         | ControlFrame::PauseStream { .. } => Ok(Handling::Accept),
         ControlFrame::ObservedAddress { .. }
         | ControlFrame::CreditScarce { .. }

@@ -56,7 +56,7 @@ impl fmt::Debug for TlsContext {
     }
 }
 
-/// Fields that are the same in every HELLO of this node.
+/// Fields of a HELLO that do not depend on the peer.
 #[derive(Clone, Debug)]
 pub(crate) struct LocalHello {
     pub(crate) id: NodeId,
@@ -71,6 +71,8 @@ pub(crate) struct LocalHello {
     pub(crate) frame_budget: usize,
     /// Use of the connection. The responder repeats the purpose of the dialler.
     pub(crate) purpose: Purpose,
+    /// Impairment of the gate that a guest wants to leave, or 0.
+    pub(crate) gate_impairment: u8,
 }
 
 #[derive(Debug)]
@@ -199,6 +201,7 @@ impl Handshake {
             mailbox_limits,
             frame_budget,
             purpose,
+            gate_impairment,
         } = &self.local;
         let input = ProofInput {
             exporter: &self.tls.exporter,
@@ -232,7 +235,7 @@ impl Handshake {
             purpose: *purpose,
         };
         let mut bytes = Vec::with_capacity(512);
-        hello.encode(&mut bytes);
+        hello.with_gate_impairment(*gate_impairment).encode(&mut bytes);
         bytes.into()
     }
 
@@ -298,6 +301,8 @@ impl Handshake {
         Ok(VerifiedPeer {
             #[cfg(feature = "guests")]
             grant: None,
+            #[cfg(feature = "guests")]
+            gate_impairment: hello.gate_impairment(),
             frame_budget: hello.frame_budget(),
             id: NodeId::new(hello.name, hello.generation),
             fingerprint: self.tls.peer_id,
@@ -774,6 +779,7 @@ mod tests {
 
     fn local(own: &str, generation: u64) -> LocalHello {
         LocalHello {
+            gate_impairment: 0,
             id: id(own, generation),
             cluster: ClusterName::default(),
             max_message: 1000,

@@ -35,6 +35,9 @@ pub(crate) struct VerifiedPeer {
     /// The permissions of the guest, on both ends of its connection.
     #[cfg(feature = "guests")]
     pub(crate) grant: Option<std::sync::Arc<crate::identity::guest::Grant>>,
+    /// Impairment of the gate that a guest wants to leave, or 0.
+    #[cfg(feature = "guests")]
+    pub(crate) gate_impairment: u8,
 }
 
 /// Counters of one side about its sessions with the peer.

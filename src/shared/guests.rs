@@ -4,6 +4,7 @@ mod list_faults;
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -18,6 +19,7 @@ use crate::id::NodeName;
 use crate::identity::Cookie;
 use crate::identity::guest::{Grant, Revocations, Timestamp};
 use crate::proto::guest;
+use crate::proto::guest::impairment::Impairment;
 use crate::proto::guest::quotas::{Quotas, Rate};
 use crate::session::Session;
 use crate::transport::{Connection, Network};
@@ -42,6 +44,20 @@ pub(crate) struct GateState {
     pub(crate) list_faults: Mutex<ListFaults>,
     pub(crate) quotas: Mutex<Quotas>,
     pub(crate) refusals: Mutex<Refusals>,
+    pub(crate) opening: Mutex<Opening>,
+    /// Locked during each announcement, so that guests receive the changes in order.
+    pub(crate) impairment: Mutex<Impairment>,
+}
+
+/// Whether the program of a gate is ready for guests.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Opening {
+    Closed,
+    /// The program gives no signal. Until `latest`, the gate admits a guest only if it serves a method for that guest.
+    WithMethods {
+        latest: std::time::Instant,
+    },
+    Open,
 }
 
 /// The origin of a list of revocations. Neither can undo the entries of the other.
@@ -74,6 +90,8 @@ impl GateState {
             list_faults: Mutex::default(),
             quotas: Mutex::new(Quotas::new(rate)),
             refusals: Mutex::default(),
+            opening: Mutex::new(Opening::Open),
+            impairment: Mutex::default(),
         }
     }
 
@@ -136,6 +154,14 @@ pub(crate) struct Uplink {
     /// A connection after its TLS handshake, which the next dial of that name takes.
     pub(crate) dialled: Mutex<Option<(NodeName, Connection)>>,
     pub(crate) credential_changed: Notify,
+    pub(crate) impairment_changed: Notify,
+}
+
+impl Uplink {
+    /// Returns the impairment of the present gate, or 0 without one.
+    pub(crate) fn impairment(&self) -> u8 {
+        self.status.borrow().open_session().map_or(0, |session| session.gate_impairment.load(Ordering::Relaxed))
+    }
 }
 
 #[derive(Debug, Default)]

@@ -280,6 +280,11 @@ impl Methods {
         casts.into_values().for_each(|cast| cast.call.end());
     }
 
+    #[cfg(feature = "guests")]
+    pub(crate) fn serves_any(&self, matches: impl Fn(&str) -> bool) -> bool {
+        self.served.read().unwrap_or_else(PoisonError::into_inner).keys().any(|method| matches(method))
+    }
+
     /// Returns the running casts of a caller.
     #[cfg(feature = "guests")]
     pub(crate) fn casts_of(&self, caller: &crate::id::NodeId) -> Vec<Arc<CallState>> {

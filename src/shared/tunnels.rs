@@ -22,6 +22,9 @@ pub(crate) enum TunnelCommand {
     Dial { member: NodeName, purpose: Purpose, done: oneshot::Sender<Result<Connection, ConnectError>> },
     /// Asks a tunnelled node for the name of its server.
     Identify { done: oneshot::Sender<Result<NodeName, ConnectError>> },
+    /// Moves the tunnel of a guest to a gate that is less impaired than its present one.
+    #[cfg(feature = "guests")]
+    Move { done: oneshot::Sender<Result<NodeName, ConnectError>> },
     /// Starts a tunnel on a server.
     Serve(Upgrade),
     /// A handshake has arrived on the control channel of a tunnel.

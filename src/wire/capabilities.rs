@@ -1,7 +1,7 @@
 //! Optional parts of the protocol, which a node announces in its HELLO.
 
 /// A part of the protocol that is used only with peers that announce it. The value is the position of its bit, and must
-/// be below 56, because the highest byte has the frame budget.
+/// be below 48, because the two highest bytes have numbers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Capability {
     /// [Batches](super::batch) of messages. Without it, each message has a frame of its own.

@@ -86,6 +86,8 @@ layouts! {
         0x52 = DialBackResponse { status: DialBackStatus },
         /// The sender has a zone, and receives casts faster than it completes them. Nodes up to 0.1.2 skip this frame.
         0x53 = CastsPileUp,
+        /// A gate tells its guest how badly it is cut off from its cluster, from 0 to 255. Nodes up to 0.1.3 skip this frame.
+        0x54 = GateImpaired { impairment: u32 },
     }
 }
 

@@ -26,6 +26,9 @@ const MIN_FRAME_BUDGET_BITS: u64 = 16;
 const MAX_FRAME_BUDGET_BITS: u64 = 30;
 const DEFAULT_FRAME_BUDGET_BITS: u64 = 25;
 
+/// Position of the byte in [`Hello::capabilities`] that has the impairment of the present gate of a guest.
+const IMPAIRMENT_SHIFT: u32 = 48;
+
 /// Returns the capability that announces memory for incomplete frames. It is rounded down to a power of two.
 pub(crate) fn frame_budget_capability(bytes: usize) -> u64 {
     u64::from(bytes.max(1).ilog2()).clamp(MIN_FRAME_BUDGET_BITS, MAX_FRAME_BUDGET_BITS) << FRAME_BUDGET_SHIFT
@@ -111,6 +114,16 @@ impl Wire for NodeFlags {
 pub(super) const MAX_CODECS: usize = 16;
 
 impl Hello {
+    /// Returns the impairment of the gate that the sender wants to leave, or 0.
+    #[cfg(feature = "guests")]
+    pub(crate) fn gate_impairment(&self) -> u8 {
+        (self.capabilities >> IMPAIRMENT_SHIFT) as u8
+    }
+
+    pub(crate) fn with_gate_impairment(self, impairment: u8) -> Self {
+        Self { capabilities: self.capabilities | u64::from(impairment) << IMPAIRMENT_SHIFT, ..self }
+    }
+
     /// Returns the memory that the sender has for the incomplete frames of one peer, in bytes.
     pub(crate) fn frame_budget(&self) -> usize {
         match self.capabilities >> FRAME_BUDGET_SHIFT {

@@ -1,6 +1,9 @@
 //! Guests and gates. `src/peer_tests/guests.rs` has the guests that send raw frames.
 
+mod admission;
 mod calls;
+#[cfg(feature = "slow")]
+mod choice;
 mod files;
 mod lists;
 mod networks;

@@ -1,9 +1,9 @@
 //! The handler that sends to a queue for a guest.
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use distribute::__companion::{GuestCall, GuestRule};
+use distribute::__companion::{GuestCall, GuestRule, add_gate_check};
 use distribute::error::RegistryError;
 use distribute::guest::{Gate, GuestName};
 use distribute::message::Envelope;
@@ -68,7 +68,16 @@ struct Handler {
 
 fn serve(gate: &Gate, queue: &str, rule: GuestRule, recode: Box<Recode>) -> Result<(), RegistryError> {
     let handler = Arc::new(Handler { queue: queue.to_owned(), rule, recode, requests: Requests::of(gate.member()) });
-    gate.node().handle(method(queue), move |submission| handler.clone().handle(submission)).map(drop)
+    let checked = Arc::downgrade(&handler);
+    gate.node().handle(method(queue), move |submission| handler.clone().handle(submission))?;
+    add_gate_check(gate.node(), Box::new(move || Box::pin(reaches_host(checked.clone()))));
+    Ok(())
+}
+
+async fn reaches_host(handler: Weak<Handler>) -> bool {
+    let Some(handler) = handler.upgrade() else { return true };
+    let section = SectionKey::all(&handler.queue).next().expect("a queue has sections");
+    handler.requests.ask(&section, Command::Stats, handler.requests.default_timeout()).await.is_ok()
 }
 
 async fn pace(guest: &GuestCall, messages: usize, bytes: usize) -> Result<(), Refusal> {

@@ -15,15 +15,9 @@ use kit::{millis, secs};
 use tokio::time::{Instant, sleep};
 
 use self::events::{Expected, Step};
-use self::ledger::Row::{self, Outboxes};
+use self::ledger::Row;
 use self::oracle::{RECOVERY, Run, STEADY_TIME};
 use self::site::{Layout, Site};
-
-/// The cells that still fail. A test also fails if one of its listed cells passes.
-const FAILING: &[(&str, &[Row])] = &[
-    // A guest stays at a gate that cannot serve it.
-    ("member_of_the_gate_is_cut_off", &[Outboxes]),
-];
 
 /// Runs the application with an event, or without one.
 fn run(seed: u64, layout: Layout, event: impl AsyncFnOnce(&mut Site) -> Expected) -> Run {
@@ -43,10 +37,8 @@ fn run(seed: u64, layout: Layout, event: impl AsyncFnOnce(&mut Site) -> Expected
     })
 }
 
-fn check(name: &str, layout: Layout, event: impl AsyncFn(&mut Site) -> Expected) {
+fn check(layout: Layout, event: impl AsyncFn(&mut Site) -> Expected) {
     static WITHOUT_EVENT: Mutex<BTreeMap<(u64, Layout), Run>> = Mutex::new(BTreeMap::new());
-    let listed = FAILING.iter().find(|(event, _)| *event == name).map_or(&[][..], |(_, rows)| rows);
-    let mut passing = listed.to_vec();
     let mut faults = Vec::new();
     // With this seed, already the outage of 5 s lets the shop be declared dead.
     for seed in kit::test_env::seeds(2..3) {
@@ -54,20 +46,14 @@ fn check(name: &str, layout: Layout, event: impl AsyncFn(&mut Site) -> Expected)
         let mut usual = WITHOUT_EVENT.lock().unwrap();
         let usual = usual.entry((seed, layout)).or_insert_with(|| run(seed, layout, events::nothing));
         for row in Row::ALL {
-            match with_event.check_row(row, usual) {
-                Ok(()) => {}
-                Err(fault) if listed.contains(&row) => {
-                    println!("listed: {name}, seed {seed}, {row:?}: {fault}");
-                    passing.retain(|other| *other != row);
-                }
-                Err(fault) => faults.push(format!("seed {seed}, {row:?}: {fault}")),
+            if let Err(fault) = with_event.check_row(row, usual) {
+                faults.push(format!("seed {seed}, {row:?}: {fault}"));
             }
         }
         if let Err(fault) = with_event.check_idle(usual) {
             faults.push(format!("seed {seed}: {fault}"));
         }
     }
-    faults.extend(passing.iter().map(|row| format!("{row:?} passes; remove it from FAILING")));
     assert!(faults.is_empty(), "{}", faults.join("\n"));
 }
 
@@ -75,15 +61,8 @@ macro_rules! columns {
     ($($name:ident: $layout:ident, $event:ident($($argument:expr),*);)*) => {
         $(#[test]
         fn $name() {
-            check(stringify!($name), Layout::$layout, async |site| events::$event(site, $($argument),*).await);
+            check(Layout::$layout, async |site| events::$event(site, $($argument),*).await);
         })*
-
-        #[test]
-        fn list_names_only_existing_events() {
-            for (event, _) in FAILING {
-                assert!([$(stringify!($name)),*].contains(event), "{event}");
-            }
-        }
     };
 }
 

@@ -41,6 +41,7 @@ pub async fn start(gate: Gate, store: impl Store + Clone) -> Result<JoinSet<Resu
     READINGS.allow_publishing(&gate, |till| [key_of(till)])?;
     PRICES.allow_subscribing(&gate, |_| [CHAIN])?;
     node.serve(FleetServer::new(Forwarder(gate.downgrade()))).await?;
+    gate.open();
 
     let mut tasks = JoinSet::new();
     tasks.spawn(lower_stock(node.clone()));

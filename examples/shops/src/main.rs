@@ -73,7 +73,7 @@ async fn run_backend(BackendOptions { name, gate, store }: &BackendOptions, opti
     // A later backend needs copies of the first one's cookies.
     let cookie = if options.join.is_empty() { Cookie::load_or_generate } else { Cookie::load };
     let node = start_node(Node::builder(name).cookie(cookie(options.data.join("cluster.cookie"))?), options).await?;
-    let gate = node.gate(gate, cookie(options.data.join(GUEST_COOKIE))?).inspection().start().await?;
+    let gate = node.gate(gate, cookie(options.data.join(GUEST_COOKIE))?).inspection().closed().start().await?;
     if !options.join.is_empty() && !options.is_child {
         eprintln!("joining {}", options.join.join(", "));
     }

@@ -76,8 +76,12 @@ impl Chain {
         let database = MemoryStore::new();
         let mut backends = Vec::new();
         for node in world.cluster(3).await {
-            let gate =
-                node.gate(format!("gate@{}:4371", node.local_addr().ip()), cookie.clone()).start().await.unwrap();
+            let gate = node
+                .gate(format!("gate@{}:4371", node.local_addr().ip()), cookie.clone())
+                .closed()
+                .start()
+                .await
+                .unwrap();
             let store = database.connect();
             backends.push(Backend { node, tasks: backend::start(gate, store.clone()).await.unwrap(), store });
         }

@@ -1,15 +1,19 @@
-//! The search of a guest for a gate, again after each session.
+//! The search of a guest for a gate: after each session, and while its gate is impaired.
+
+mod dials;
+mod refusals;
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 
-use super::{JoinResult, Search, Seed, tunnel_server};
-use crate::connection::race::race_udp;
+use self::dials::Dials;
+use self::refusals::Refusals;
+use super::{JoinResult, Search, Seed};
 use crate::error::{AuthError, ConnectError, GuestRefusal};
 use crate::event_log::target;
+use crate::id::NodeName;
 use crate::session::Session;
 use crate::shared::Shared;
 use crate::shared::backoff::{Backoff, BackoffPolicy};
@@ -17,7 +21,6 @@ use crate::shared::commands::SessionCommand;
 use crate::shared::guests::{Uplink, UplinkStatus};
 use crate::transport::Connection;
 use crate::util::sync::lock;
-use crate::wire::Purpose;
 
 const SEARCHES: BackoffPolicy = BackoffPolicy {
     operation: "search for a gate",
@@ -25,133 +28,191 @@ const SEARCHES: BackoffPolicy = BackoffPolicy {
     longest: Duration::from_secs(15),
 };
 
+/// The first delay spreads the guests of one gate, which all learn of its impairment together.
+const MOVES: BackoffPolicy = BackoffPolicy {
+    operation: "search for a better gate",
+    first: Duration::from_secs(4),
+    longest: Duration::from_secs(30),
+};
+
 /// Pause after a refusal that will be repeated.
 const REFUSED_PAUSE: Duration = Duration::from_secs(60);
 
-/// Time after which the next gate is dialled beside one that does not respond.
-const ATTEMPT_DELAY: Duration = Duration::from_millis(1500);
+/// A session with a gate, and the seed that has led to it.
+struct Found {
+    seed: Seed,
+    session: Arc<Session>,
+}
+
+/// The reason for a search.
+#[derive(Clone, Copy)]
+enum Goal<'a> {
+    /// The guest has no session. The seed of its last one is tried last.
+    Any {
+        last: Option<&'a Seed>,
+    },
+    Better {
+        present: &'a Seed,
+    },
+}
 
 impl Search {
     pub(super) async fn keep_gate(&mut self, uplink: &Uplink) {
-        let mut backoff = Backoff::with_seed(self.rng.get_seed(), SEARCHES);
-        let mut last = None;
+        let shared = self.shared.clone();
         loop {
-            let version = self.shared.tls.version();
-            let found = self.find_gate(uplink, last.take()).await;
-            match found {
-                Ok((seed, session)) => {
-                    let started = Instant::now();
-                    self.use_session(uplink, session, version).await;
-                    self.joins.set_result(&seed, JoinResult::Failed(ConnectError::ConnectionLost));
-                    last = Some(seed);
-                    if started.elapsed() > SEARCHES.longest {
-                        backoff.reset();
-                    }
+            let version = shared.tls.version();
+            let new_credential = async {
+                while shared.tls.version() == version {
+                    uplink.credential_changed.notified().await;
                 }
-                Err(_) if self.shared.tls.version() != version => {}
-                Err(error) => self.on_no_gate(uplink, error),
+            };
+            tokio::select! {
+                biased;
+                () = new_credential => {}
+                () = self.use_credential(uplink) => {}
             }
-            let is_refused = uplink.status.borrow().is_refused();
-            let pause = backoff.next_delay();
-            let delay = if is_refused { REFUSED_PAUSE + self.jittered(SEARCHES.longest) } else { pause };
-            if timeout(delay, self.until_new_credential(uplink, version)).await.is_ok() {
-                backoff.reset();
+            uplink.status.send_replace(UplinkStatus::default());
+            for (seed, result) in self.joins.report().seeds {
+                if let JoinResult::Connected { .. } = result {
+                    self.joins.set_result(&seed, JoinResult::Failed(ConnectError::ConnectionLost));
+                }
+            }
+            for session in shared.sessions() {
+                disconnect(&shared, session.peer.name());
+                until_ended(&shared, &session).await;
             }
         }
     }
 
-    fn on_no_gate(&self, uplink: &Uplink, error: Option<ConnectError>) {
+    async fn use_credential(&mut self, uplink: &Uplink) {
+        // It counts only short sessions in a row, and not the failures before them.
+        let mut reconnects = Backoff::with_seed(self.rng.u64(..), SEARCHES);
+        let mut last = None;
+        loop {
+            let found = self.search(uplink, Goal::Any { last: last.as_ref() }).await;
+            let started = Instant::now();
+            last = Some(self.use_sessions(uplink, found).await);
+            if started.elapsed() > SEARCHES.longest {
+                reconnects.reset();
+            }
+            sleep(reconnects.next_delay()).await;
+        }
+    }
+
+    /// Uses a session, and those with better gates. Returns the last seed when its session has ended.
+    async fn use_sessions(&mut self, uplink: &Uplink, mut present: Found) -> Seed {
+        let shared = self.shared.clone();
+        loop {
+            self.joins.connected(&present.seed, present.session.peer.name().clone());
+            uplink.status.send_replace(UplinkStatus { session: Some(present.session.clone()), error: None });
+            self.joins.tried();
+            let better = tokio::select! {
+                biased;
+                () = until_ended(&shared, &present.session) => None,
+                better = self.find_better_gate(uplink, &present.seed) => Some(better),
+            };
+            self.joins.set_result(&present.seed, JoinResult::Failed(ConnectError::ConnectionLost));
+            uplink.status.send_replace(UplinkStatus::default());
+            let Some(better) = better else { return present.seed };
+            disconnect(&shared, present.session.peer.name());
+            present = better;
+        }
+    }
+
+    async fn find_better_gate(&mut self, uplink: &Uplink, present: &Seed) -> Found {
+        loop {
+            tokio::select! {
+                biased;
+                () = uplink.impairment_changed.notified() => {}
+                found = self.search(uplink, Goal::Better { present }), if uplink.impairment() > 0 => return found,
+            }
+        }
+    }
+
+    /// Repeats rounds until a gate admits this guest.
+    async fn search(&mut self, uplink: &Uplink, goal: Goal<'_>) -> Found {
+        let is_move = matches!(goal, Goal::Better { .. });
+        let mut backoff = Backoff::with_seed(self.rng.u64(..), if is_move { MOVES } else { SEARCHES });
+        let mut refusals = Refusals::new(Instant::now());
+        if is_move {
+            sleep(backoff.next_delay()).await;
+        }
+        loop {
+            let dials = self.plan_round(goal, &mut refusals).await;
+            if let Some(found) = Box::pin(self.run_round(uplink, dials)).await {
+                return found;
+            }
+            refusals.record(&self.joins.report(), Instant::now());
+            if !is_move {
+                self.on_no_gate(uplink);
+            }
+            let is_refused = refusals.is_lasting() || uplink.status.borrow().is_refused();
+            sleep(if is_refused { REFUSED_PAUSE + self.jittered(SEARCHES.longest) } else { backoff.next_delay() })
+                .await;
+        }
+    }
+
+    async fn plan_round(&mut self, goal: Goal<'_>, refusals: &mut Refusals) -> Dials {
+        let mut seeds = self.unknown_seeds().await;
+        match goal {
+            Goal::Any { last } => {
+                if let Some(index) = seeds.iter().position(|seed| Some(seed) == last) {
+                    let last = seeds.remove(index);
+                    seeds.push(last);
+                }
+            }
+            // The tunnel may have other gates.
+            Goal::Better { present } => seeds.retain(|seed| seed != present || *seed == Seed::Tunnel),
+        }
+        let is_urgent = matches!(goal, Goal::Any { .. }) && !refusals.is_lasting();
+        let has_turn = !is_urgent && refusals.select(&mut seeds, Instant::now());
+        Dials::new(self.shared.clone(), seeds, is_urgent || has_turn)
+    }
+
+    async fn run_round(&self, uplink: &Uplink, mut dials: Dials) -> Option<Found> {
+        while let Some((seed, dialled)) = dials.next().await {
+            match async { start_session(&self.shared, uplink, dialled?).await }.await {
+                Ok(session) => return Some(Found { seed, session }),
+                Err(error) => self.joins.set_result(&seed, JoinResult::Failed(for_guest(error))),
+            }
+        }
+        None
+    }
+
+    fn on_no_gate(&self, uplink: &Uplink) {
+        let error = self.joins.report().failed().map(|(_, error)| error.clone()).max_by_key(relevance);
         let before = uplink.status.send_replace(UplinkStatus { session: None, error: error.clone() });
         if let Some(error) = error.filter(|error| Some(error) != before.error.as_ref()) {
             tracing::warn!(target: target::NODE, error = %error.with_cause(), "cannot connect to a gate");
         }
         self.joins.tried();
     }
-
-    async fn until_new_credential(&self, uplink: &Uplink, version: u64) {
-        while self.shared.tls.version() == version {
-            uplink.credential_changed.notified().await;
-        }
-    }
-
-    /// Returns when the session has ended.
-    async fn use_session(&self, uplink: &Uplink, session: Arc<Session>, version: u64) {
-        let mut events = self.shared.events.subscribe_to_changes();
-        let mut ended = std::pin::pin!(async { while !session.is_ended() && events.next().await.is_some() {} });
-        if self.shared.tls.version() == version {
-            uplink.status.send_replace(UplinkStatus { session: Some(session.clone()), error: None });
-            self.joins.tried();
-        }
-        tokio::select! {
-            biased;
-            () = &mut ended => {}
-            () = self.until_new_credential(uplink, version) => {
-                self.shared.command(SessionCommand::Disconnect { peer: session.peer.name().clone() });
-                ended.await;
-            }
-        }
-        uplink.status.send_replace(UplinkStatus::default());
-    }
-
-    /// Tries the seeds in a random order, then the seed of the last session, and then the tunnel.
-    async fn find_gate(
-        &mut self,
-        uplink: &Uplink,
-        last: Option<Seed>,
-    ) -> Result<(Seed, Arc<Session>), Option<ConnectError>> {
-        let mut seeds = self.unknown_seeds().await;
-        seeds.sort_by_key(|seed| (*seed == Seed::Tunnel, Some(seed) == last.as_ref()));
-        let mut seeds = seeds.into_iter().peekable();
-        let mut attempts = JoinSet::new();
-        loop {
-            if let Some(seed) = seeds.next() {
-                let shared = self.shared.clone();
-                attempts.spawn(async move { (dial(&shared, &seed).await, seed) });
-            }
-            let attempt = tokio::select! {
-                biased;
-                attempt = attempts.join_next() => attempt,
-                () = sleep(ATTEMPT_DELAY), if seeds.peek().is_some() => continue,
-            };
-            let Some(Ok((dialled, seed))) = attempt else { break };
-            match async { start_session(&self.shared, uplink, dialled?).await }.await {
-                Ok(session) => {
-                    self.joins.connected(&seed, session.peer.name().clone());
-                    return Ok((seed, session));
-                }
-                Err(error) => self.joins.set_result(&seed, JoinResult::Failed(for_guest(error))),
-            }
-        }
-        Err(self.joins.report().failed().map(|(_, error)| error.clone()).max_by_key(relevance))
-    }
 }
 
-async fn dial(shared: &Shared, seed: &Seed) -> Result<Connection, ConnectError> {
-    match seed {
-        Seed::Node(name) => race_udp(shared, name, Purpose::Hidden).await,
-        Seed::Address(address) => {
-            shared.endpoint().ok_or(ConnectError::Shutdown)?.dial_anyone(&shared.tls, *address).await
-        }
-        #[cfg(feature = "tunnel")]
-        Seed::Tunnel => {
-            let member = tunnel_server(shared).await?;
-            let dial = |done| crate::shared::tunnels::TunnelCommand::Dial { member, purpose: Purpose::Hidden, done };
-            shared.tunnels.query(dial).await
-        }
-        #[cfg(not(feature = "tunnel"))]
-        Seed::Tunnel => Err(tunnel_server(shared).await.expect_err("there are no tunnels")),
-        Seed::Dns { .. } => unreachable!("hosts are resolved before"),
-    }
+fn disconnect(shared: &Shared, gate: &NodeName) {
+    shared.command(SessionCommand::Disconnect { peer: gate.clone() });
+}
+
+async fn until_ended(shared: &Shared, session: &Session) {
+    let mut events = shared.events.subscribe_to_changes();
+    while !session.is_ended() && events.next().await.is_some() {}
 }
 
 /// Lets the node task run the HELLO exchange on a connection.
 async fn start_session(shared: &Shared, uplink: &Uplink, connection: Connection) -> Result<Arc<Session>, ConnectError> {
-    /// An unused connection would keep the socket open.
-    struct Offered<'a>(&'a Uplink);
+    /// An unused connection would keep the socket open, and a cancelled exchange would leave an unused session.
+    struct Offered<'a> {
+        shared: &'a Shared,
+        uplink: &'a Uplink,
+        pending: Option<NodeName>,
+    }
 
     impl Drop for Offered<'_> {
         fn drop(&mut self) {
-            lock(&self.0.dialled).take();
+            lock(&self.uplink.dialled).take();
+            if let Some(gate) = &self.pending {
+                disconnect(self.shared, gate);
+            }
         }
     }
 
@@ -159,10 +220,16 @@ async fn start_session(shared: &Shared, uplink: &Uplink, connection: Connection)
     if peer == *shared.id().name() {
         return Err(ConnectError::NameInUse);
     }
+    if uplink.status.borrow().session.as_ref().is_some_and(|present| *present.peer.name() == peer) {
+        // Two seeds lead to the impaired gate.
+        return Err(ConnectError::Guest(GuestRefusal::AlsoCutOff));
+    }
     *lock(&uplink.dialled) = Some((peer.clone(), connection));
-    let _offered = Offered(uplink);
+    let mut offered = Offered { shared, uplink, pending: Some(peer.clone()) };
     let connect = |done| SessionCommand::Connect { peer, urgent: true, done: Some(done) };
-    shared.query(connect).await.ok_or(ConnectError::Shutdown)?
+    let result = shared.query(connect).await;
+    offered.pending.take();
+    result.ok_or(ConnectError::Shutdown)?
 }
 
 /// Replaces the errors whose advice applies only to members.

@@ -4,11 +4,12 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::gate::Gate;
 use super::list_file::ListFile;
 use super::stop::stop_with_member;
-use super::{presence, stats};
+use super::{presence, reach, stats};
 use crate::api::inspect;
 use crate::api::node::builder::NodeBuilder;
 use crate::api::node::handle::Node;
@@ -17,7 +18,12 @@ use crate::error::{IdentityError, StartError};
 use crate::id::IntoNodeName;
 use crate::identity::Cookie;
 use crate::proto::guest::quotas::Rate;
-use crate::shared::guests::GateState;
+use crate::shared::guests::{GateState, Opening};
+use crate::util::clock::now;
+use crate::util::sync::lock;
+
+/// Time for which a gate with a file waits for the methods of a guest.
+const METHODS_WAIT: Duration = Duration::from_secs(10);
 
 impl Node {
     /// Returns a builder for a [`Gate`] of this member. Needs the feature `guests`.
@@ -32,6 +38,7 @@ impl Node {
             cookie,
             revocation_file: None,
             has_inspection: false,
+            is_closed: false,
             rate: Rate { messages: 100, bytes: 256 << 10 },
         }
     }
@@ -47,6 +54,7 @@ pub struct GateBuilder {
     cookie: Cookie,
     revocation_file: Option<PathBuf>,
     has_inspection: bool,
+    is_closed: bool,
     rate: Rate,
 }
 
@@ -57,6 +65,15 @@ impl GateBuilder {
     /// In a container, mount the directory of the file, because a mount of the file itself keeps its old content.
     pub fn revocation_file(mut self, path: impl Into<PathBuf>) -> Self {
         self.revocation_file = Some(path.into());
+        self
+    }
+
+    /// Refuses all guests until [`Gate::open`], so that no call arrives before its method.
+    ///
+    /// Otherwise a gate opens with [`Gate::set_revocations`]. With a file, it also admits a guest once it serves a method
+    /// that the guest may call, or after 10 s.
+    pub fn closed(mut self) -> Self {
+        self.is_closed = true;
         self
     }
 
@@ -121,11 +138,17 @@ impl GateBuilder {
         if let Some(file) = &mut file {
             file.read(member.shared()).await?;
         }
+        if self.is_closed {
+            *lock(&state.opening) = Opening::Closed;
+        } else if file.is_some() {
+            *lock(&state.opening) = Opening::WithMethods { latest: now() + METHODS_WAIT };
+        }
         let node = self.node.with_gate(state, network).start().await?;
         stop_with_member(&node, &member)?;
         if self.has_inspection {
             inspect::serve(&member, &node).await;
         }
+        reach::watch(&node, &member);
         stats::register(&node, &member);
         tokio::spawn(presence::run(node.shared().clone(), member.groups(), member.mailbox()));
         if let Some(file) = file {

@@ -10,7 +10,7 @@ use crate::api::rpc::{Serve, Service};
 use crate::error::IdentityError;
 use crate::id::NodeId;
 use crate::identity::guest::{Grant, Revocations};
-use crate::shared::guests::{GateState, ListSource};
+use crate::shared::guests::{GateState, ListSource, Opening};
 use crate::util::sync::lock;
 
 /// A second node beside a member, which accepts guests. Created by [`Node::gate`]. Cheap to clone.
@@ -47,6 +47,12 @@ impl Gate {
         self.node.serve(service)
     }
 
+    /// Opens a [closed](crate::guest::GateBuilder::closed) gate. Call it after the last `serve` or `allow_*`. The gate also needs
+    /// its list of revocations.
+    pub fn open(&self) {
+        *lock(&self.state().opening) = Opening::Open;
+    }
+
     /// Replaces the list of the previous call, and ends the sessions of revoked guests. The entries of a
     /// [file](crate::guest::GateBuilder::revocation_file) apply in addition.
     ///
@@ -57,6 +63,10 @@ impl Gate {
     pub fn set_revocations(&self, revocations: Revocations) {
         self.state().set_list(ListSource::Application, revocations);
         lock(&self.state().list_faults).set_error(ListSource::Application, None);
+        let mut opening = lock(&self.state().opening);
+        if let Opening::WithMethods { .. } = *opening {
+            *opening = Opening::Open;
+        }
     }
 
     /// Reports that the source of [`set_revocations`](Self::set_revocations) cannot be read. The gate keeps its last list, and is

@@ -140,6 +140,9 @@ pub enum HealthIssue {
         /// The cause and its remedy.
         error: ConnectError,
     },
+    /// The member of this gate, or of the gate of this guest, is cut off from its cluster or from the host of a queue.
+    /// Guests move to a better gate if there is one.
+    GateCutOff,
 }
 
 impl fmt::Display for HealthIssue {
@@ -156,6 +159,7 @@ impl fmt::Display for HealthIssue {
             Self::Relayed { peer, error } => {
                 write!(f, "{} is reachable only through a relay: {}", peer.name(), error.with_cause())
             }
+            Self::GateCutOff => f.write_str("the member of the gate is cut off from its cluster"),
             Self::Left => f.write_str("the node has left the cluster"),
             Self::Suspected(nodes) => write!(f, "suspected members: {}", names(nodes)),
             Self::Died(nodes) => write!(f, "members declared dead within the last minute: {}", names(nodes)),
@@ -186,15 +190,24 @@ const DEATH_REPORT_TIME: Duration = Duration::from_secs(60);
 pub(crate) fn health(shared: &Shared) -> Health {
     #[cfg(feature = "guests")]
     if let Some(uplink) = shared.uplink() {
+        if uplink.impairment() > 0 {
+            return Health::Degraded(vec![HealthIssue::GateCutOff]);
+        }
         let status = uplink.status.borrow();
         let issue = HealthIssue::NoGate { error: status.error.clone() };
         return if status.open_session().is_some() { Health::Healthy } else { Health::Isolated(vec![issue]) };
     }
     #[cfg(feature = "guests")]
     if let Some(gate) = shared.gate().filter(|_| !shared.is_closing()) {
-        return gate
-            .list_fault()
-            .map_or(Health::Healthy, |reason| Health::Degraded(vec![HealthIssue::Revocations { reason }]));
+        let mut issues = Vec::from_iter(gate.list_fault().map(|reason| HealthIssue::Revocations { reason }));
+        if *lock(&gate.opening) == crate::shared::guests::Opening::Closed {
+            let reason = "it admits nobody until `Gate::open`".to_owned();
+            issues.push(HealthIssue::Stalled { subject: "the gate".to_owned(), reason });
+        }
+        if lock(&gate.impairment).announced() > 0 {
+            issues.push(HealthIssue::GateCutOff);
+        }
+        return if issues.is_empty() { Health::Healthy } else { Health::Degraded(issues) };
     }
     let is_dead = |peer: &&NodeId| {
         let member = shared.members.member(peer.name());

@@ -1,5 +1,8 @@
 //! The tunnel of a node: it stays open, and has a channel for each member that the node uses.
 
+#[cfg(feature = "guests")]
+mod gates;
+
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::sync::{Arc, Mutex};
@@ -54,6 +57,10 @@ struct Client {
     status: watch::Sender<Option<Result<NodeName, ConnectError>>>,
     /// Ends the delay before the next attempt.
     retry: Notify,
+    /// Number of the turn that has led to a better gate. The next attempt repeats it.
+    better_turn: Mutex<Option<usize>>,
+    /// Ends the open tunnel.
+    leave: Notify,
 }
 
 pub(super) async fn run(
@@ -70,6 +77,8 @@ pub(super) async fn run(
         has_requests: Notify::new(),
         status: watch::Sender::new(None),
         retry: Notify::new(),
+        better_turn: Mutex::default(),
+        leave: Notify::new(),
     });
     let mut tasks = JoinSet::new();
     tasks.spawn_boxed(client.clone().keep_open().in_current_span());
@@ -113,6 +122,10 @@ impl Client {
             }
             TunnelCommand::Identify { done } => {
                 tasks.spawn_boxed(respond(done, self.clone().server()));
+            }
+            #[cfg(feature = "guests")]
+            TunnelCommand::Move { done } => {
+                crate::util::tasks::SpawnBoxed::spawn_boxed(tasks, respond(done, self.clone().move_to_better_gate()));
             }
             TunnelCommand::Handshake(incoming) => incoming.ignore(),
             TunnelCommand::Serve(_) => {}
@@ -162,7 +175,8 @@ impl Client {
             // In a race, a near server that rejects this node would always beat a distant one.
             let was_rejected = errors.iter().any(|error| !matches!(error, ConnectError::Tunnel { .. }));
             let is_race = !was_rejected || failures < self.dialler.url_count();
-            match self.open_and_run(Turn { number, is_race }).await {
+            let better = lock(&self.better_turn).take().map(|number| Turn { number, is_race: false });
+            match self.open_and_run(better.unwrap_or(Turn { number, is_race })).await {
                 Ok(()) => {
                     outage_start = Instant::now();
                     errors.clear();
@@ -204,7 +218,7 @@ impl Client {
         let route = routes.add(routes.new_ip(), &self.channels, CONTROL_CHANNEL);
         self.channels.set_open(CONTROL_CHANNEL, true);
         let mut carrier = socket.start(self.channels.clone(), routes.clone(), self.shared.config.role);
-        let handshake = while_open(&mut carrier, dial_tunnel(&self.shared, route.address())).await;
+        let handshake = while_open(&mut carrier, dial_tunnel(&self.shared, route.address(), 0)).await;
         let established = match handshake.map_err(|reason| failure(url, TunnelStep::WebSocket, reason))? {
             Ok(established) => established,
             Err(rejection) => {
@@ -222,6 +236,7 @@ impl Client {
                             biased;
             _ = self.send_requests(sender) => {}
             () = self.read_responses(&mut reader, &server) => {}
+            () = self.leave.notified() => return "another gate reaches more of the cluster".to_owned(),
             () = self.until_in_minority() => return "most members do not respond through this server".to_owned(),
             }
             match reader.connection.is_closed() {

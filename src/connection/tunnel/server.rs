@@ -77,6 +77,8 @@ pub(super) async fn run(
                     Some(TunnelCommand::Serve(upgrade)) => server.start(upgrade, &mut tasks),
                     Some(TunnelCommand::Handshake(incoming)) => server.on_handshake(*incoming),
                     Some(TunnelCommand::Dial { .. } | TunnelCommand::Identify { .. }) => {}
+                    #[cfg(feature = "guests")]
+                    Some(TunnelCommand::Move { .. }) => {}
                     None => return,
                 },
             }

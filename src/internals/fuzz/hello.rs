@@ -86,6 +86,7 @@ fn responder(mode: Mode) -> Handshake {
 
 fn local(own: &str) -> LocalHello {
     LocalHello {
+        gate_impairment: 0,
         id: NodeId::new(name(own), GENERATION),
         cluster: ClusterName::default(),
         max_message: 1000,

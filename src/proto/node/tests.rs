@@ -389,6 +389,8 @@ impl Side {
         let peer = Box::new(VerifiedPeer {
             #[cfg(feature = "guests")]
             grant: None,
+            #[cfg(feature = "guests")]
+            gate_impairment: 0,
             id: id(peer_name, generation),
             fingerprint: [generation as u8; 32],
             certificate: [1; 32],

@@ -1052,6 +1052,8 @@ fn peer(id: &NodeId, key: u8, counters: SessionCounters) -> Box<VerifiedPeer> {
     Box::new(VerifiedPeer {
         #[cfg(feature = "guests")]
         grant: None,
+        #[cfg(feature = "guests")]
+        gate_impairment: 0,
         id: id.clone(),
         fingerprint: [key; 32],
         certificate: [1; 32],

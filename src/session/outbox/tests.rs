@@ -15,6 +15,8 @@ fn outbox(capabilities: u64) -> Outbox {
     let peer = VerifiedPeer {
         #[cfg(feature = "guests")]
         grant: None,
+        #[cfg(feature = "guests")]
+        gate_impairment: 0,
         id: NodeId::new(NodeName::parse("peer@10.0.0.1").unwrap(), 1),
         fingerprint: [0; 32],
         certificate: [0; 32],

@@ -204,11 +204,21 @@ impl DialNotices<'_> {
         RecvMeta { addr, ..RecvMeta::default() }
     }
 
-    /// Tests whether a probe returns within this time.
-    pub(crate) async fn echoes_within(mut self, address: SocketAddr, limit: Duration) -> bool {
-        let deadline = Instant::now() + limit;
+    /// Sends a small probe.
+    pub(crate) fn probe(&self, address: SocketAddr) {
         self.notices.send(Notice::Probe, self.nonce, SMALL, &self.destination(address));
-        let echo = timeout_at(deadline, self.received.wait_for(|received| received.small_echoes > 0)).await;
+    }
+
+    /// Waits until a small probe has returned.
+    pub(crate) async fn echoed(&self) {
+        let _ = self.received.clone().wait_for(|received| received.small_echoes > 0).await;
+    }
+
+    /// Tests whether a probe returns within this time.
+    pub(crate) async fn echoes_within(self, address: SocketAddr, limit: Duration) -> bool {
+        let deadline = Instant::now() + limit;
+        self.probe(address);
+        let echo = timeout_at(deadline, self.echoed()).await;
         echo.is_ok() && Instant::now() <= deadline
     }
 

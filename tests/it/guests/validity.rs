@@ -78,8 +78,6 @@ async fn gate_without_a_list_admits_nobody() {
     assert!(matches!(gate.node().health(), Health::Degraded(_)));
     gate.set_revocations(Revocations::default());
     within(secs(16), guest.ready()).await.unwrap();
-    // Only a session of this length resets the backoff, which could otherwise outlast the next call.
-    sleep(secs(16)).await;
     let revoke = || gate.set_revocations(revoked(guest.name()));
     assert!(run_until_refused(&gate, &guest, GuestRefusal::Revoked, revoke).await < kit::millis(100));
 }

@@ -186,3 +186,20 @@ async fn guest_sends_with_a_delay_and_recognizes_a_duplicate() {
         assert_eq!((jobs.recv().await.unwrap().1, started.elapsed().as_secs()), (delay, delay.into()));
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn guest_moves_to_the_side_of_a_partition_that_has_the_queue() {
+    for size in [2, 3] {
+        let (site, mut jobs) = site(size, size.into()).await;
+        let network = &site.world.network;
+        network.cut(SHOP, kit::ip(1));
+        let guest = till(&site, "a@shop").await;
+        network.heal_all();
+        network.partition(&[kit::ip(1)], &[kit::ip(2), kit::ip(3)]);
+        within(secs(60), until("the guest has moved", || guest.sessions() == [site.gates[0].node().id()])).await;
+        sleep(secs(60)).await;
+        Queues::new(&guest).send(SALES, "a", &1).await.unwrap();
+        assert_eq!(jobs.recv().await, Some(("a".to_owned(), 1)));
+        assert_eq!(guest.stats().events.sessions_started, 2);
+    }
+}
