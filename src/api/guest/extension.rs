@@ -71,6 +71,16 @@ impl GuestCall {
         self.keys.check(keys).map_err(|reason| self.refuse("key", &reason))
     }
 
+    /// Like [`check_keys`](Self::check_keys), but counts no refusal.
+    pub fn allows(&self, keys: &str) -> bool {
+        self.keys.check(keys).is_ok()
+    }
+
+    /// Returns the patterns of the allowed keys, which may be invalid.
+    pub fn patterns(&self) -> &[String] {
+        &self.keys.0
+    }
+
     /// Decodes a value on the gate, which refuses addresses.
     pub fn decode<T: Message>(&self, gate: &Node, envelope: &Envelope) -> Result<T, String> {
         envelope

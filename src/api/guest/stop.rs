@@ -1,5 +1,5 @@
 //! A gate in the shutdown of its member. It stops after the calls of the member, which may lead to guests, and before the
-//! actors and hosts of the member, which its handlers may use.
+//! actors and hosts of the member, which its handlers may use. Only its feeds can last until the member flushes.
 
 use std::time::Duration;
 
@@ -14,6 +14,7 @@ pub(super) fn stop_with_member(gate: &Node, member: &Node) -> Result<(), Identit
     let member = member.shared().clone();
     let add_duty = |phase| member.add_duty(phase, format!("gate {}", gate.name())).ok_or(IdentityError::Shutdown);
     let finish = add_duty(Phase::Finish)?;
+    let flush = add_duty(Phase::Flush)?;
     let close_port = add_duty(Phase::Closing)?;
     let shared = gate.shared().clone();
     let gate = gate.downgrade();
@@ -30,8 +31,13 @@ pub(super) fn stop_with_member(gate: &Node, member: &Node) -> Result<(), Identit
         let _ = timeout_at(deadline, calls_ended).await;
         if let Some(gate) = gate.upgrade() {
             let streams_time = member.config.shutdown_timeout / 4;
-            stop(&gate, deadline, streams_time).await;
+            let handlers_ended = async {
+                shared.lifecycle.reached(Phase::Flush).await;
+                drop(finish);
+            };
+            tokio::join!(biased; stop(&gate, deadline, streams_time), handlers_ended);
         }
+        drop(flush);
         drop(close_port);
     });
     Ok(())

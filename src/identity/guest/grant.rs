@@ -63,6 +63,9 @@ pub(crate) struct Grant {
 impl Grant {
     pub(crate) fn may_call(&self, method: &str) -> bool {
         let is_inspection = self.may_inspect && method.starts_with(INSPECTION);
+        // Stored credentials name only the first version of this method.
+        let first = method.strip_suffix("-2").filter(|it| it.starts_with("feed.") && it.ends_with(".subscribe"));
+        let method = first.unwrap_or(method);
         is_inspection || self.calls.iter().any(|permission| permission.matches(method))
     }
 

@@ -47,7 +47,7 @@ impl fmt::Display for GuestName {
 
 /// Patterns of the keys that a guest may use. `*` is one segment, and a final `**` any number of them.
 #[derive(Debug)]
-pub(crate) struct AllowedKeys(Vec<String>);
+pub(crate) struct AllowedKeys(pub(crate) Vec<String>);
 
 impl<P: Into<String>> FromIterator<P> for AllowedKeys {
     fn from_iter<I: IntoIterator<Item = P>>(patterns: I) -> Self {
