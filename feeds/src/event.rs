@@ -56,7 +56,7 @@ pub enum Gap {
     /// The publisher has crashed, or has ended before the subscription has caught up.
     #[error("publisher has ended, and its last publications may be missing")]
     PublisherLost,
-    /// This node is a guest, and has subscribed again after it had lost its gate.
+    /// This node is a guest, and could not resume its subscription after it had lost its gate.
     #[error("guest was disconnected from its gate")]
     Reconnected,
 }

@@ -15,8 +15,13 @@ use crate::subscription::Subscribe;
 /// Maximum length of the name of a feed, in bytes.
 const MAX_NAME_LEN: usize = 200;
 
-const DEFAULTS: Settings =
-    Settings { history_size: 8 << 20, max_latest_size: 64 << 20, keeps_latest: false, shows_values: false };
+const DEFAULTS: Settings = Settings {
+    history_size: 8 << 20,
+    max_latest_size: 64 << 20,
+    keeps_latest: false,
+    shows_values: false,
+    is_for_guests: false,
+};
 
 /// Name of a feed, with the type of its values and the settings of its publishers.
 ///
@@ -26,7 +31,7 @@ const DEFAULTS: Settings =
 pub struct Feed<T> {
     /// Has the rules for the name, which becomes a part of the names of groups.
     name: Group<T>,
-    settings: Settings,
+    pub(crate) settings: Settings,
 }
 
 impl<T> Feed<T> {
@@ -115,6 +120,7 @@ impl<T: Message> Feed<T> {
     /// Returns a map of the latest values that match a [pattern](Self::subscribe), which keeps itself current.
     ///
     /// Waits until the map has the values of the publishers that this node knows and can reach, at any rate of updates.
+    /// [`Latest::is_complete`] returns false while it lacks those of another one.
     /// [`Node::health`] names a publisher whose own declaration lacks `keep_latest`.
     ///
     /// # Errors

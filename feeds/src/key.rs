@@ -78,3 +78,32 @@ pub(crate) fn matches(pattern: &[u8], key: &[u8]) -> bool {
     }
     key.next().is_none()
 }
+
+/// Returns whether a key can match two patterns.
+pub(crate) fn overlaps(one: &[u8], other: &[u8]) -> bool {
+    let mut one = Segments(one);
+    let mut other = Segments(other);
+    loop {
+        match (one.next(), other.next()) {
+            (Some(REST), _) | (_, Some(REST)) | (None, None) => return true,
+            (Some(one), Some(other)) if one == other || one == ONE || other == ONE => {}
+            _ => return false,
+        }
+    }
+}
+
+/// Returns a narrow pattern that matches a key, and also the keys of another pattern.
+pub(crate) fn widen(pattern: &str, key: &str) -> String {
+    let mut wanted = pattern.split('/');
+    let mut found = key.split('/');
+    let mut segments = Vec::new();
+    while segments.last() != Some(&"**") {
+        segments.push(match (wanted.next(), found.next()) {
+            (None, None) => break,
+            (None | Some("**"), _) | (_, None) => "**",
+            (Some(wanted), Some(found)) if wanted == found => wanted,
+            _ => "*",
+        });
+    }
+    segments.join("/")
+}

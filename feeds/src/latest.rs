@@ -1,5 +1,7 @@
 //! A map of latest values, and the task that keeps it current.
 
+mod confirmations;
+mod row;
 mod table;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -10,14 +12,14 @@ use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker, ready};
 
 use distribute::__companion::{is_guest, silence};
-use distribute::{MailboxId, Message, Node};
+use distribute::{MailboxId, Message, Node, NodeId};
 use futures_core::Stream;
 use tokio::task::{JoinSet, coop};
 use tokio::time::{Instant, sleep_until};
 
 use self::table::Table;
 use crate::error::FeedError;
-use crate::event::{Change, Gap};
+use crate::event::{Change, FeedEvent, Gap};
 use crate::lock;
 use crate::subscriber::start::response_timeout;
 use crate::subscription::{Subscribe, Subscription};
@@ -71,7 +73,7 @@ impl<T: Message> Latest<T> {
         let mut table = Table::new(!is_guest(node));
         while !awaited.is_empty() {
             let (event, has_ended) = poll_fn(|context| events.poll_event(context)).await.ok_or(FeedError::Shutdown)?;
-            // A publisher that overruns a map sends no sweeps, and may stay faster than the path.
+            // A publisher that overruns a map may stay faster than the path.
             if has_ended || matches!(event.change, Change::Current | Change::Interrupted | Change::Gap(Gap::Overrun)) {
                 awaited.remove(&event.publisher);
             }
@@ -83,37 +85,51 @@ impl<T: Message> Latest<T> {
 }
 
 async fn keep_current<T: Message>(node: Node, mut events: Subscription<T>, writer: Writer<T>) {
-    let mut confirmations = JoinSet::new();
+    let mut pings = JoinSet::new();
     let mut to_confirm = lock(&writer.0).table.take_to_confirm();
     loop {
         for publisher in to_confirm {
-            while confirmations.try_join_next().is_some() {}
-            confirmations.spawn(confirm(node.clone(), publisher, writer.0.clone()));
+            let node = node.clone();
+            pings.spawn(async move { (responds(&node, publisher.node()).await, publisher) });
         }
-        let Some((event, has_ended)) = poll_fn(|context| events.poll_event(context)).await else { return };
-        to_confirm = change(&writer.0, |shared| {
-            shared.table.apply(event, has_ended);
-            shared.table.take_to_confirm()
+        let input = tokio::select! {
+            biased;
+            Some(Ok((has_responded, publisher))) = pings.join_next(), if !pings.is_empty() => {
+                if has_responded { Input::Confirmed(publisher) } else { Input::Overdue(publisher) }
+            }
+            event = poll_fn(|context| events.poll_event(context)) => match event {
+                Some((event, has_ended)) => Input::Event { event, has_ended },
+                None => return,
+            },
+        };
+        to_confirm = change(&writer.0, |Shared { table, .. }| {
+            match input {
+                Input::Event { event, has_ended } => table.apply(event, has_ended),
+                Input::Confirmed(publisher) => table.on_confirmed(&publisher),
+                Input::Overdue(publisher) => table.on_confirmation_overdue(&publisher),
+            }
+            table.take_to_confirm()
         });
     }
 }
 
-/// Pings the node of a publisher while that has unconfirmed values.
-async fn confirm<T>(node: Node, publisher: MailboxId, shared: Arc<Mutex<Shared<T>>>) {
-    let peer = publisher.node();
-    loop {
-        let limit = response_timeout(&node, peer);
-        let started = Instant::now();
-        // Any acknowledgement counts. The response alone could come from a later generation.
-        let _ = node.ping(peer.name()).timeout(limit).await;
-        if silence(&node, peer).is_some_and(|silence| silence <= started.elapsed()) {
-            return change(&shared, |shared| shared.table.end_confirmation(&publisher));
-        }
-        if !change(&shared, |shared| shared.table.on_confirmation_overdue(&publisher)) {
-            return;
-        }
+enum Input<T> {
+    Event { event: FeedEvent<T>, has_ended: bool },
+    Confirmed(MailboxId),
+    Overdue(MailboxId),
+}
+
+/// Pings a node. A failure takes the whole timeout, so that the next ping can follow at once.
+async fn responds(node: &Node, peer: &NodeId) -> bool {
+    let limit = response_timeout(node, peer);
+    let started = Instant::now();
+    // Any acknowledgement counts. The response alone could come from a later generation.
+    let _ = node.ping(peer.name()).timeout(limit).await;
+    let has_responded = silence(node, peer).is_some_and(|silence| silence <= started.elapsed());
+    if !has_responded {
         sleep_until(started + limit).await;
     }
+    has_responded
 }
 
 impl<T: Clone> Latest<T> {
@@ -131,6 +147,17 @@ impl<T: Clone> Latest<T> {
     pub fn is_outdated(&self, key: &str) -> bool {
         let shared = lock(&self.shared);
         shared.table.is_outdated(key) || shared.has_stopped && shared.table.get(key).is_some()
+    }
+
+    /// Returns whether the map has caught up with each publisher that it knows.
+    ///
+    /// It has not while a publisher is unresponsive, still sends its keys, or adds keys faster than the path carries them, and after
+    /// this node has stopped. A missing key may then exist.
+    ///
+    /// The map knows no publisher whose node was declared dead before this node first subscribed.
+    pub fn is_complete(&self) -> bool {
+        let shared = lock(&self.shared);
+        shared.table.is_complete() && !shared.has_stopped
     }
 
     /// Waits for a key that has changed since it was last returned, and returns it with its value, or with `None` if it is

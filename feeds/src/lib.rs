@@ -60,6 +60,7 @@ mod error;
 mod event;
 mod key;
 mod protocol;
+mod resumption;
 pub mod stats;
 mod tree;
 

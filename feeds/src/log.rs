@@ -28,6 +28,9 @@ const READ_STEPS: usize = 1024;
 /// The same limit for the nodes of the index.
 const INDEX_STEPS: usize = 4096;
 
+/// Age from which a key that a map lacks makes it incomplete, in microseconds.
+const OVERDUE_AGE: u64 = 1_000_000;
+
 /// Sizes are in bytes.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Settings {
@@ -35,6 +38,9 @@ pub(crate) struct Settings {
     pub(crate) max_latest_size: usize,
     pub(crate) keeps_latest: bool,
     pub(crate) shows_values: bool,
+    /// Whether it is the publisher of a gate.
+    #[cfg_attr(not(feature = "guests"), allow(dead_code))]
+    pub(crate) is_for_guests: bool,
 }
 
 /// The way to a log, which may change between two uses.
@@ -185,10 +191,10 @@ impl Log {
         self.append(Entry { record, is_latest: false, slot, age: self.age });
     }
 
-    /// Adds a record in place of publications that a guest has discarded.
+    /// Adds a record in place of publications that a guest has discarded. The pattern is valid, and matches their keys.
     #[cfg(feature = "guests")]
-    pub(crate) fn add_hole(&mut self) {
-        self.append(Entry { record: Record::Hole.encode(), is_latest: false, slot: 0, age: self.age });
+    pub(crate) fn add_hole(&mut self, pattern: &[u8]) {
+        self.append(Entry { record: Record::Discarded { pattern }.encode(), is_latest: false, slot: 0, age: self.age });
     }
 
     fn number_of(&mut self, header: Envelope) -> u8 {
@@ -375,6 +381,22 @@ impl Log {
             }
         }
         Some((changes, rest))
+    }
+
+    pub(crate) fn has_value(&self, key: &[u8]) -> bool {
+        let mut is_found = false;
+        self.latest.keys_for(key, usize::MAX, |_| is_found = true).is_ok() && is_found
+    }
+
+    /// Returns recent values whose keys were added after a number, and are overdue.
+    pub(crate) fn overdue_after(&self, number: u64) -> Vec<Encoded> {
+        let is_overdue = |entry: &Entry| entry.age + OVERDUE_AGE <= self.age;
+        let end = self.history.partition_point(is_overdue);
+        let start = self.place_in_history(number.saturating_add(1)).unwrap_or(0).min(end);
+        let older = self.older.range(number.saturating_add(1)..).map(|(_, entry)| entry);
+        let entries = older.chain(self.history.range(start..end)).rev().take(INDEX_STEPS);
+        let added = entries.filter(|it| it.is_latest && is_overdue(it) && self.slots.get(it.slot).first > number);
+        added.map(|entry| entry.record.clone()).collect()
     }
 
     fn entry(&self, number: u64) -> &Entry {

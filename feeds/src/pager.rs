@@ -2,15 +2,18 @@
 
 mod audiences;
 mod draft;
+mod late_removals;
 mod overtaking;
+mod reads;
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use self::audiences::{Audiences, Selector};
 pub(crate) use self::draft::Untype;
 use self::draft::{Draft, Drafter};
+use self::late_removals::LateRemovals;
 use self::overtaking::Overtaking;
+use self::reads::{Read, Reads};
 use crate::key::{check_pattern, matches};
 use crate::log::{Access, Found};
 use crate::protocol::{
@@ -19,7 +22,7 @@ use crate::protocol::{
 };
 
 /// Maximum number of open reads of one call. Further requests wait in its stream.
-const MAX_READS: usize = 1024;
+pub(crate) const MAX_READS: usize = 1024;
 
 /// Duration of a backlog from which early pages overtake it. They cost more than they save in a short burst.
 const OVERTAKING_DELAY: Duration = Duration::from_millis(250);
@@ -28,6 +31,8 @@ pub(crate) struct Pager {
     /// `None` if they have taken too much memory. The shared pages then have all keys.
     audiences: Option<Audiences>,
     backlog: Backlog,
+    /// Age of the publisher at the last request for an early page.
+    age: Duration,
     /// Whether a subscription was attached since the shared pages have last reached the newest publication.
     has_stragglers: bool,
     /// Number up to which the shared pages are complete. `None` before their start.
@@ -42,26 +47,12 @@ pub(crate) struct Pager {
     received: Progress,
     history_size: usize,
     drafter: Drafter,
-    reads: BTreeMap<SubscriptionId, Read>,
-    /// The first read from this id on has the next turn.
-    next_read: SubscriptionId,
-}
-
-/// An open request for own pages.
-struct Read {
-    selector: Selector,
-    /// A map may have keys up to this number, from early pages that its cursor does not show.
-    seen: u64,
-    cursor: Cursor,
-    is_cursor_known: bool,
-    /// In bytes. The page that exceeds it is the last one.
-    room: u64,
+    reads: Reads,
 }
 
 /// The publications after the last shared page, at the time of that page.
 enum Backlog {
     Empty,
-    New,
     /// It was first seen at this age of the publisher.
     Since(Duration),
     Lasting(Box<Overtaking>),
@@ -72,6 +63,7 @@ impl Pager {
         Self {
             audiences: Some(Audiences::default()),
             backlog: Backlog::Empty,
+            age: Duration::ZERO,
             has_stragglers: false,
             shared: None,
             announced: 0,
@@ -81,9 +73,18 @@ impl Pager {
             received: Progress::default(),
             history_size,
             drafter: Drafter::new(PAGE_SIZE, untype),
-            reads: BTreeMap::new(),
-            next_read: SubscriptionId(0),
+            reads: Reads::default(),
         }
+    }
+
+    /// Lets the maps with one pattern share their own pages, and lets removals follow their sweep.
+    pub(crate) fn share_sweeps(&mut self) {
+        self.reads.has_parties = true;
+        self.drafter.late_removals = Some(LateRemovals::default());
+    }
+
+    pub(crate) fn has_late_removals(&self) -> bool {
+        self.drafter.late_removals.as_ref().is_some_and(|late| !late.is_empty())
     }
 
     /// Returns the memory of the patterns, in bytes.
@@ -115,7 +116,7 @@ impl Pager {
     }
 
     pub(crate) fn has_reads(&self) -> bool {
-        !self.reads.is_empty()
+        self.reads.len() > 0
     }
 
     pub(crate) fn on_request(&mut self, request: Request, log: &impl Access) -> Result<(), Violation> {
@@ -163,7 +164,7 @@ impl Pager {
 
     fn detach(&mut self, id: SubscriptionId) {
         self.received.are_all_attached = false;
-        self.reads.remove(&id);
+        self.reads.remove(id);
         let ended = self.audiences.as_mut().and_then(|audiences| audiences.remove(id));
         if let (Some(selector), Backlog::Lasting(overtaking)) = (ended, &mut self.backlog) {
             overtaking.on_audience_ended(selector);
@@ -179,28 +180,25 @@ impl Pager {
     pub(crate) fn early_page(&mut self, age: Duration, log: &impl Access) -> Option<Page> {
         let shared = self.shared?;
         let audiences = self.audiences.as_mut()?;
-        match &mut self.backlog {
-            Backlog::New => self.backlog = Backlog::Since(age),
-            Backlog::Since(since) if age >= *since + OVERTAKING_DELAY => {
-                self.backlog = Backlog::Lasting(Box::new(Overtaking::new(shared, self.has_stragglers)));
-            }
-            Backlog::Lasting(overtaking) => {
-                overtaking.search(audiences, self.history_size / 4, log);
-                let (selector, draft) = overtaking.next_page(shared, audiences, &mut self.drafter, log)?;
-                let early = EarlyPage { pattern: selector.pattern.to_string(), next: draft.cursor };
-                return Some(Page { early: Some(early), ..self.announce(shared, draft) });
-            }
-            Backlog::Empty | Backlog::Since(_) => {}
+        self.age = age;
+        if matches!(self.backlog, Backlog::Since(since) if age >= since + OVERTAKING_DELAY) {
+            self.backlog = Backlog::Lasting(Box::new(Overtaking::new(shared, self.has_stragglers)));
         }
-        None
+        let Backlog::Lasting(overtaking) = &mut self.backlog else { return None };
+        overtaking.search(audiences, self.history_size / 4, log);
+        let (selector, draft) = overtaking.next_page(shared, audiences, &mut self.drafter, log)?;
+        let early = EarlyPage { pattern: selector.pattern.to_string(), next: draft.cursor };
+        Some(Page { early: Some(early), ..self.announce(shared, draft) })
     }
 
     /// Returns a page for the read whose turn it is.
     pub(crate) fn own_page(&mut self, log: &impl Access) -> Option<Page> {
         let shared = self.shared?;
-        let id = *self.reads.range(self.next_read..).chain(&self.reads).next()?.0;
-        self.next_read = SubscriptionId(id.0.wrapping_add(1));
-        let Read { selector, seen, cursor, is_cursor_known, room } = self.reads.remove(&id)?;
+        if !self.has_reads() {
+            return None;
+        }
+        let newest = log.get().newest();
+        let (mut ids, Read { selector, seen, cursor, is_cursor_known, room }) = self.reads.take_turn(newest)?;
         let without_records = |cursor| Draft::new(cursor, log.get().newest());
         let pattern = selector.pattern.as_bytes();
         let accepts = |found: &Found| matches(pattern, found.record.key());
@@ -218,16 +216,22 @@ impl Pager {
         let next = draft.cursor;
         let rest = room.checked_sub((draft.records.bytes.len() + draft.len * ITEM_OVERHEAD) as u64);
         let then = if next.sweep.is_none() && next.after >= shared.max(next.snapshot) {
-            self.attach(id, selector, next.after, draft.newest);
+            for id in &ids {
+                self.attach(*id, selector.clone(), next.after, draft.newest);
+            }
             self.is_behind |= next.after < draft.newest;
             Then::SharedPages
         } else if let Some(room) = rest.filter(|_| !is_reset) {
-            self.reads.insert(id, Read { selector, seen, cursor: next, is_cursor_known: true, room });
+            let read = Read { selector, seen, cursor: next, is_cursor_known: true, room };
+            for id in &ids {
+                self.reads.insert(*id, read.clone());
+            }
             Then::NextPage
         } else {
             Then::NextRead
         };
-        Some(Page { own: Some(OwnPage { id, next, then }), is_reset, ..self.announce(shared, draft) })
+        let id = ids.pop()?;
+        Some(Page { own: Some(OwnPage { id, next, then }), also_for: ids, is_reset, ..self.announce(shared, draft) })
     }
 
     /// Advances the shared pages, and returns one if the subscriber needs it. `flush` is the number for which a flush waits.
@@ -261,14 +265,16 @@ impl Pager {
         // Otherwise the cursor of a quiet pattern would leave the history, and a reconnect would report a gap.
         let is_cursor_old = self.passed_size > self.history_size / 4;
         let is_flushed = self.announced_flush < flush && flush <= shared;
-        if !has_news && !is_cursor_old && !is_flushed {
+        let late = self.drafter.late_removals.as_mut().filter(|late| !late.is_empty());
+        let late_removals = late.map(|late| late.take(log)).unwrap_or_default();
+        if !has_news && !is_cursor_old && !is_flushed && late_removals.is_empty() {
             return None;
         }
         self.is_behind = !is_current;
         if is_flushed {
             self.announced_flush = flush;
         }
-        Some(Page { is_reset, is_last: has_ended && is_current, ..self.announce(shared, draft) })
+        Some(Page { is_reset, is_last: has_ended && is_current, late_removals, ..self.announce(shared, draft) })
     }
 
     fn update_backlog(&mut self, page: &Draft) {
@@ -277,9 +283,9 @@ impl Pager {
                 self.backlog = Backlog::Empty;
                 self.has_stragglers = false;
             }
-            Backlog::Empty => self.backlog = Backlog::New,
+            Backlog::Empty => self.backlog = Backlog::Since(self.age),
             Backlog::Lasting(overtaking) => overtaking.on_shared_page(page),
-            _ => {}
+            Backlog::Since(_) => {}
         }
     }
 
@@ -297,6 +303,9 @@ impl Pager {
             records,
             early: None,
             is_sweep: draft.is_sweep,
+            also_for: Vec::new(),
+            late_removals: Vec::new(),
+            lacks_keys: draft.lacks_keys,
         }
     }
 }

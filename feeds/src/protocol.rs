@@ -35,6 +35,9 @@ pub(crate) const PAGE_SIZE: usize = 256 << 10;
 /// Maximum number of publications in a page.
 pub(crate) const PAGE_LEN: usize = 4096;
 
+/// Maximum length of [`Page::late_removals`].
+pub(crate) const LATE_REMOVALS_LEN: usize = 32;
+
 /// Maximum size of the records of any page, in bytes. An untyped value also has the names of its fields.
 pub(crate) const MAX_PAGE_SIZE: usize = 16 * MAX_VALUE_SIZE;
 
@@ -61,6 +64,9 @@ pub(crate) struct Open {
     /// Whether the caller lacks the type, and gets each value as `Bytes` with a named body.
     pub(crate) is_untyped: bool,
     pub(crate) max_message_size: u64,
+    /// Whether the caller understands [`Page::also_for`] and [`Page::late_removals`].
+    #[serde(default)]
+    pub(crate) shares_sweeps: bool,
 }
 
 #[derive(Debug, Serialize, Deserialize, Message)]
@@ -191,6 +197,15 @@ pub(crate) struct Page {
     /// Whether the page is a part of a [`Sweep`]. Its records can have any number up to `newest`.
     #[serde(default)]
     pub(crate) is_sweep: bool,
+    /// Further maps for which this is an own page. Its cursor can be behind theirs.
+    #[serde(default)]
+    pub(crate) also_for: Vec<SubscriptionId>,
+    /// Keys without a value whose removals a sweep has left out. They are for all maps.
+    #[serde(default)]
+    pub(crate) late_removals: Vec<String>,
+    /// Whether the page ends a sweep, and keys that were added during it have waited for long.
+    #[serde(default)]
+    pub(crate) lacks_keys: bool,
 }
 
 /// A page ahead of the shared ones, for the attached subscriptions with one pattern. A sweep is for the maps among them, and
@@ -230,6 +245,10 @@ pub(crate) enum Record<'a> {
     },
     /// Publications up to the number of this record are discarded.
     Hole,
+    /// A guest has discarded publications whose keys match a pattern. Older subscribers read it as a hole.
+    Discarded {
+        pattern: &'a [u8],
+    },
     /// An envelope without a body. The headers of a call are numbered from 0.
     Header(&'a [u8]),
     /// The key of the next record has a later publication, so maps skip that record.
@@ -252,6 +271,7 @@ impl<'a> Record<'a> {
         let (kind, key, body): (_, &[u8], &[u8]) = match self {
             Self::Removed { key } => (REMOVED, key, &[]),
             Self::Hole => (HOLE, &[], &[]),
+            Self::Discarded { pattern } => (HOLE, pattern, &[]),
             Self::Replaced => (REPLACED, &[], &[]),
             Self::Header(envelope) => (HEADER, &[], envelope),
             Self::Value { key, header, body } => (FIRST_VALUE + header, key, body),
@@ -265,7 +285,8 @@ impl<'a> Record<'a> {
         let (key, body) = rest.split_at_checked(key_len.into())?;
         Some(match kind {
             REMOVED => Self::Removed { key },
-            HOLE => Self::Hole,
+            HOLE if key.is_empty() => Self::Hole,
+            HOLE => Self::Discarded { pattern: key },
             HEADER => Self::Header(body),
             REPLACED => Self::Replaced,
             FIRST_VALUE..REPLACED => Self::Value { key, header: kind - FIRST_VALUE, body },

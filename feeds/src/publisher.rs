@@ -30,7 +30,7 @@ pub struct Publisher<T> {
 }
 
 pub(crate) struct RawPublisher {
-    node: Node,
+    pub(crate) node: Node,
     pub(crate) source: Arc<Source>,
     _keeps_running: oneshot::Sender<()>,
 }
@@ -94,11 +94,13 @@ impl RawPublisher {
             return Err(FeedError::TooLarge { size: body.len(), max: MAX_VALUE_SIZE });
         }
         let header = envelope.with_body(Bytes::new());
+        self.source.on_key_used(key);
         self.source.write(|log| log.publish(key.as_bytes(), header, &body))
     }
 
     pub(crate) fn remove(&self, key: &str) -> Result<(), FeedError> {
         check_key(key)?;
+        self.source.on_key_used(key);
         self.source.write(|log| {
             log.remove(key.as_bytes());
             Ok(())

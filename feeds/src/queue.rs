@@ -8,7 +8,8 @@ use std::time::Duration;
 use distribute::message::Envelope;
 use distribute::{Bytes, MailboxId};
 
-use crate::protocol::{ITEM_OVERHEAD, SubscriptionId};
+use crate::protocol::{Cursor, ITEM_OVERHEAD, SubscriptionId};
+use crate::resumption::{Known, Resumption};
 use crate::tree::Tree;
 
 /// Size from which a buffer takes no more shared pages, in bytes. It asks for own pages below half of this.
@@ -21,6 +22,8 @@ const BATCH_SIZE: usize = CAPACITY / 64;
 #[derive(Clone, Debug)]
 pub(crate) struct Item {
     pub(crate) publisher: MailboxId,
+    /// Number of its record, or 0 if it has none.
+    pub(crate) number: u64,
     pub(crate) content: Content,
 }
 
@@ -35,6 +38,13 @@ pub(crate) enum Content {
         key: String,
     },
     Overrun,
+    /// An overrun of the keys that match a pattern.
+    Discarded {
+        pattern: String,
+    },
+    /// Only in a buffer for a guest: the place from which it can resume.
+    #[cfg_attr(not(feature = "guests"), allow(dead_code))]
+    Position(Cursor),
     Lost,
     #[cfg(feature = "guests")]
     Reconnected,
@@ -46,6 +56,10 @@ pub(crate) enum Content {
 }
 
 impl Item {
+    pub(crate) fn unnumbered(publisher: &MailboxId, content: Content) -> Arc<Self> {
+        Arc::new(Self { publisher: publisher.clone(), number: 0, content })
+    }
+
     pub(crate) fn key(&self) -> Option<&str> {
         match &self.content {
             Content::Value { key, .. } | Content::Removed { key } => Some(key),
@@ -79,6 +93,7 @@ pub(crate) struct Queue {
     pub(crate) began: Duration,
     /// Whether a guest reads it. Such a buffer is smaller, and publishers do not wait for it.
     pub(crate) is_for_guest: bool,
+    pub(crate) resumption: Option<Box<Resumption>>,
     items: VecDeque<Arc<Item>>,
     size: usize,
     /// Room that open reads may fill, in bytes.
@@ -91,6 +106,10 @@ pub(crate) struct Queue {
 }
 
 impl Queue {
+    pub(crate) fn known(&mut self, publisher: &MailboxId) -> Option<&mut Known> {
+        self.resumption.as_mut()?.known.get_mut(publisher)
+    }
+
     fn capacity(&self) -> usize {
         if self.is_for_guest { CAPACITY / 4 } else { CAPACITY }
     }
@@ -159,6 +178,11 @@ impl Queues {
     pub(crate) fn find(&self, key: &str, found: &mut Vec<SubscriptionId>) {
         let searched = self.by_pattern.patterns_for(key.as_bytes(), usize::MAX, |ids| found.extend(ids));
         searched.expect("the search has no limit");
+    }
+
+    /// The same for the keys of a pattern.
+    pub(crate) fn find_overlapping(&self, pattern: &str, found: &mut Vec<SubscriptionId>) {
+        self.by_pattern.overlapping(pattern.as_bytes(), |ids| found.extend(ids));
     }
 
     pub(crate) fn with_pattern(&mut self, pattern: &str) -> Vec<SubscriptionId> {

@@ -16,6 +16,7 @@ use self::link::Link;
 use self::lost::Lost;
 use crate::protocol::SubscriptionId;
 use crate::queue::{Item, Kind, Queues};
+use crate::resumption::Resumption;
 
 /// Its times count from any fixed moment.
 #[derive(Default)]
@@ -32,6 +33,7 @@ impl Router {
         pattern: String,
         kind: Kind,
         is_for_guest: bool,
+        resumption: Option<Box<Resumption>>,
         now: Duration,
     ) -> (SubscriptionId, Vec<MailboxId>) {
         let id = self.queues.add(pattern);
@@ -39,9 +41,11 @@ impl Router {
         queue.kind = kind;
         queue.began = now;
         queue.is_for_guest = is_for_guest;
+        queue.resumption = resumption;
         let mut awaited = Vec::new();
         for (publisher, link) in &mut self.links {
-            if link.add(id, &mut self.queues) {
+            // A new map must learn of an interruption before it is read.
+            if link.add(id, &mut self.queues) || kind == Kind::Map {
                 awaited.push(publisher.clone());
             }
         }

@@ -8,7 +8,7 @@ use std::sync::atomic::AtomicUsize;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
-use distribute::__companion::{Duty, Phase, add_duty, runtime, serve_until_drained};
+use distribute::__companion::{Duty, Phase, add_duty, is_guest, runtime, serve_until_drained};
 use distribute::error::RegistryError;
 use distribute::{Mailbox, Node};
 use tokio::sync::oneshot;
@@ -47,7 +47,7 @@ pub(crate) fn start(
     publishers.served.get_or_init(|| publishers.serve(node)).clone().map_err(FeedError::of_registry)?;
     let duty = add_duty(node, Phase::Flush, &format!("publisher of {feed}")).ok_or(FeedError::Shutdown)?;
     let mailbox = node.mailbox();
-    let source = Arc::new(Source::new(mailbox.id(), feed, settings, untype));
+    let source = Arc::new(Source::new(mailbox.id(), feed, settings, untype, is_guest(node)));
     // Listed first, because a call that does not find the publisher takes it for ended.
     lock(&publishers.sources).insert((feed.to_owned(), source.id.serial()), source.clone());
     let running = Running { node: node.clone(), publishers, source: source.clone(), mailbox, duty };
@@ -55,6 +55,12 @@ pub(crate) fn start(
     let (handle, dropped) = oneshot::channel();
     runtime(node).spawn(running.run(dropped));
     Ok((source, handle))
+}
+
+/// Returns whether the application publishes to a feed on a node.
+#[cfg(feature = "guests")]
+pub(crate) fn has_own_publisher(node: &Node, feed: &str) -> bool {
+    node.extension(Publishers::default).of_feed(feed).iter().any(|source| !source.settings.is_for_guests)
 }
 
 impl Publishers {
@@ -124,7 +130,7 @@ impl Running {
     fn announce(&self) -> Result<(), FeedError> {
         let Self { node, source, mailbox, .. } = self;
         #[cfg(feature = "guests")]
-        if distribute::__companion::is_guest(node) {
+        if is_guest(node) {
             runtime(node).spawn(crate::guests::forwarder::run(node.clone(), source.clone()));
             return Ok(());
         }

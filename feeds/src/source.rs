@@ -12,6 +12,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, timeout};
 
 use crate::error::FeedError;
+use crate::key::{matches, widen};
 use crate::lock;
 use crate::log::{Access, Log, Settings};
 use crate::pager::Untype;
@@ -35,6 +36,8 @@ pub(crate) struct Source {
     pub(crate) has_ended: watch::Sender<bool>,
     pub(crate) readers: watch::Sender<BTreeMap<NodeId, Reader>>,
     pub(crate) forwarded: watch::Sender<Forwarded>,
+    /// On a guest, a pattern that matches all keys so far. It is empty before the first one.
+    pub(crate) used_keys: Option<Mutex<String>>,
 }
 
 /// Progress of a publisher on a guest.
@@ -69,7 +72,7 @@ impl Access for Source {
 }
 
 impl Source {
-    pub(crate) fn new(id: MailboxId, feed: &str, settings: Settings, untype: Untype) -> Self {
+    pub(crate) fn new(id: MailboxId, feed: &str, settings: Settings, untype: Untype, is_on_guest: bool) -> Self {
         Self {
             id,
             feed: feed.to_owned(),
@@ -83,6 +86,16 @@ impl Source {
             has_ended: watch::Sender::new(false),
             readers: watch::Sender::default(),
             forwarded: watch::Sender::default(),
+            used_keys: is_on_guest.then(Mutex::default),
+        }
+    }
+
+    pub(crate) fn on_key_used(&self, key: &str) {
+        let Some(mut used) = self.used_keys.as_ref().map(lock) else { return };
+        if used.is_empty() {
+            used.push_str(key);
+        } else if !matches(used.as_bytes(), key.as_bytes()) {
+            *used = widen(&used, key);
         }
     }
 

@@ -21,6 +21,7 @@ use crate::guests::subscriber::GateEvents;
 use crate::key::check_pattern;
 use crate::protocol::SubscriptionId;
 use crate::queue::{Content, Item, Kind};
+use crate::resumption::Resumption;
 use crate::subscriber::{Subscriber, start};
 use crate::{BoxFuture, TARGET};
 
@@ -50,6 +51,7 @@ pub(crate) struct Options {
     pub(crate) kind: Kind,
     pub(crate) is_untyped: bool,
     pub(crate) is_for_guest: bool,
+    pub(crate) resumption: Option<Box<Resumption>>,
 }
 
 /// Lets a subscription to a feed of any type receive named bodies. A body is empty if the publisher cannot write it.
@@ -68,6 +70,7 @@ impl<T> Subscribe<T> {
             kind: Kind::Live,
             is_untyped: false,
             is_for_guest: false,
+            resumption: None,
         };
         Self { options, value: PhantomData }
     }
@@ -83,7 +86,7 @@ impl<T> Subscribe<T> {
         self
     }
 
-    /// Also returns the publishers that were known and not interrupted.
+    /// Also returns the publishers that were known, and unless it is a map, not interrupted.
     pub(crate) async fn start(self) -> Result<(Subscription<T>, Vec<MailboxId>), FeedError> {
         let (raw, publishers) = RawSubscription::start(self.options).await?;
         Ok((Subscription { raw, value: PhantomData }, publishers))
@@ -106,8 +109,8 @@ impl<T> fmt::Debug for Subscribe<T> {
 }
 
 pub(crate) struct RawSubscription {
-    subscriber: Arc<Subscriber>,
-    id: SubscriptionId,
+    pub(crate) subscriber: Arc<Subscriber>,
+    pub(crate) id: SubscriptionId,
     /// Whether it counts as a map in the health of the node. A guest must not change that.
     is_own_map: bool,
     batch: VecDeque<Arc<Item>>,
@@ -121,15 +124,16 @@ pub(crate) struct RawSubscription {
 
 impl RawSubscription {
     pub(crate) async fn start(options: Options) -> Result<(Self, Vec<MailboxId>), FeedError> {
-        let Options { node, feed, pattern, kind, is_untyped, is_for_guest } = options;
+        let Options { node, feed, pattern, kind, is_untyped, is_for_guest, resumption } = options;
         check_pattern(&pattern)?;
         check_node(&node)?;
         node.ready().await.map_err(FeedError::of_registry)?;
         let subscriber = Subscriber::find_or_start(&node, &feed, is_untyped)?;
         subscriber.update_publishers();
         let now = subscriber.state.now();
-        let (id, publishers) =
-            subscriber.state.with_router(|router| router.subscribe(pattern.clone(), kind, is_for_guest, now));
+        let (id, publishers) = subscriber
+            .state
+            .with_router(|router| router.subscribe(pattern.clone(), kind, is_for_guest, resumption, now));
         let is_own_map = kind == Kind::Map && !is_for_guest;
         if is_own_map {
             subscriber.state.change_health(|health| health.maps += 1);
@@ -156,11 +160,9 @@ impl RawSubscription {
     }
 
     pub(crate) fn poll_item(&mut self, context: &mut Context<'_>) -> Poll<Option<Item>> {
-        let budget = ready!(coop::poll_proceed(context));
         if self.batch.is_empty() {
             ready!(self.poll_batch(context));
         }
-        budget.made_progress();
         Poll::Ready(self.batch.pop_front().map(Arc::unwrap_or_clone))
     }
 
@@ -240,7 +242,11 @@ impl<T: Message> Subscription<T> {
 
     /// Also returns whether the publisher has ended.
     pub(crate) fn poll_event(&mut self, context: &mut Context<'_>) -> Poll<Option<(FeedEvent<T>, bool)>> {
-        let Some(Item { publisher, content }) = ready!(self.raw.poll_item(context)) else { return Poll::Ready(None) };
+        let budget = ready!(coop::poll_proceed(context));
+        let Some(Item { publisher, content, .. }) = ready!(self.raw.poll_item(context)) else {
+            return Poll::Ready(None);
+        };
+        budget.made_progress();
         let has_ended = matches!(content, Content::Ended);
         let change = match content {
             Content::Value { key, header, body } => match self.raw.decode(header, body) {
@@ -248,7 +254,8 @@ impl<T: Message> Subscription<T> {
                 Err(error) => Change::Gap(Gap::Undecodable { key, error }),
             },
             Content::Removed { key } => Change::Removed { key },
-            Content::Overrun => Change::Gap(Gap::Overrun),
+            Content::Overrun | Content::Discarded { .. } => Change::Gap(Gap::Overrun),
+            Content::Position(_) => unreachable!("only a gate reads a buffer for a guest"),
             Content::Lost => Change::Gap(Gap::PublisherLost),
             #[cfg(feature = "guests")]
             Content::Reconnected => Change::Gap(Gap::Reconnected),

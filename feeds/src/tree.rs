@@ -71,6 +71,11 @@ impl<V> Tree<V> {
         self.root.patterns_for(Segments(key), &mut Search { steps, visit })
     }
 
+    /// Visits the values of the patterns that [overlap](crate::key::overlaps) with another one.
+    pub(crate) fn overlapping(&self, pattern: &[u8], mut visit: impl FnMut(&V)) {
+        self.root.overlapping(Segments(pattern), &mut visit);
+    }
+
     /// Visits the values of the keys that a pattern matches, in any order.
     pub(crate) fn keys_for(&self, pattern: &[u8], steps: usize, visit: impl FnMut(&V)) -> Result<(), TooManySteps> {
         self.root.keys_for(Segments(pattern), &mut Search { steps, visit })
@@ -144,6 +149,24 @@ impl<V> Node<V> {
         children.literal.get(segment).map_or(Ok(()), |child| child.patterns_for(key, search))
     }
 
+    fn overlapping(&self, mut pattern: Segments<'_>, visit: &mut impl FnMut(&V)) {
+        let segment = if pattern.0 == REST { Some(REST) } else { pattern.next() };
+        if let (None | Some(REST), Some(value)) = (segment, &self.value) {
+            visit(value);
+        }
+        let Some(children) = &self.children else { return };
+        if let Some(value) = &children.rest.value {
+            visit(value);
+        }
+        let Some(segment) = segment else { return };
+        children.one.overlapping(pattern, visit);
+        if let ONE | REST = segment {
+            children.literal.values().for_each(|child| child.overlapping(pattern, visit));
+        } else if let Some(child) = children.literal.get(segment) {
+            child.overlapping(pattern, visit);
+        }
+    }
+
     fn keys_for(&self, mut pattern: Segments<'_>, search: &mut Search<impl FnMut(&V)>) -> Result<(), TooManySteps> {
         search.step()?;
         let segment = if pattern.0 == REST { Some(REST) } else { pattern.next() };
@@ -164,7 +187,7 @@ mod tests {
     use std::collections::BTreeSet;
 
     use super::*;
-    use crate::key::{check_pattern, matches};
+    use crate::key::{check_pattern, matches, overlaps, widen};
 
     /// Returns random paths, and a tree that has had others too.
     fn random(rng: &mut fastrand::Rng, segments: &[&str]) -> (BTreeSet<String>, Tree<String>) {
@@ -202,6 +225,27 @@ mod tests {
             by_key.sort();
             by_pattern.sort();
             assert_eq!((&by_key, &by_pattern, pattern_tree.inner_size()), (&expected, &expected, 0), "seed {seed}");
+        }
+    }
+
+    #[test]
+    fn patterns_overlap_if_they_have_a_common_key() {
+        let (patterns, tree) = random(&mut fastrand::Rng::with_seed(1), &["a", "b", "*", "**"]);
+        let key = |len, bits: usize| Vec::from_iter((0..len).map(|bit| ["a", "b"][bits >> bit & 1])).join("/");
+        let keys = Vec::from_iter((1..5).flat_map(|len| (0..1 << len).map(move |bits| key(len, bits))));
+        let keys_of =
+            |pattern: &str| BTreeSet::from_iter(keys.iter().filter(|key| matches(pattern.as_bytes(), key.as_bytes())));
+        for one in &patterns {
+            let mut found = Vec::new();
+            tree.overlapping(one.as_bytes(), |other| found.push(other.clone()));
+            for other in &patterns {
+                let has_common_key = !keys_of(one).is_disjoint(&keys_of(other));
+                assert_eq!([overlaps(one.as_bytes(), other.as_bytes()), found.contains(other)], [has_common_key; 2]);
+            }
+            for key in &keys {
+                let wider = keys_of(&widen(one, key));
+                assert!(wider.contains(key) && wider.is_superset(&keys_of(one)), "{one} {key}");
+            }
         }
     }
 

@@ -7,13 +7,13 @@ use distribute::__companion::max_message_size;
 use distribute::guest::GATE;
 use distribute::{Bytes, Node};
 
-use super::protocol::{self, BATCH_LEN, BATCH_SIZE, Batch, Publication};
+use super::protocol::{self, BATCH_LEN, BATCH_SIZE, Batch, Opening, Publication, Receipt, Ticket};
 use super::retry::{Failure, Retry, START_TIMEOUT};
-use crate::TARGET;
 use crate::error::FeedError;
 use crate::log::{Access, Found, Log};
 use crate::protocol::{Cursor, Record};
 use crate::source::Source;
+use crate::{TARGET, lock};
 
 /// Number of unsent publications above which only latest values and removals are sent. The others would delay them.
 const MAX_BACKLOG: u64 = 1000;
@@ -22,8 +22,9 @@ pub(crate) async fn run(node: Node, source: Arc<Source>) {
     let mut has_ended = source.has_ended.subscribe();
     let forwarding = async {
         let mut retry = Retry::new(&node);
+        let mut progress = Progress::default();
         while node.ready().await.is_ok() {
-            let Err(failure) = call(&node, &source).await;
+            let Err(failure) = call(&node, &source, &mut progress).await;
             let obstacle = retry.on_failure(&source.feed, failure);
             source.forwarded.send_modify(|forwarded| forwarded.obstacle = obstacle);
             retry.pause(&node).await;
@@ -37,15 +38,53 @@ pub(crate) async fn run(node: Node, source: Arc<Source>) {
     }
 }
 
-async fn call(node: &Node, source: &Source) -> Result<Infallible, Failure> {
+/// The state that outlasts a call.
+#[derive(Default)]
+struct Progress {
+    pending: Option<Pending>,
+    /// Publications up to this number may have reached a lost gate. A gap takes the place of the unconfirmed ones.
+    doubtful_until: u64,
+}
+
+/// A batch without a receipt.
+struct Pending {
+    ticket: Ticket,
+    /// Number of the publications that its call has sent before it.
+    sent_before: u64,
+    numbers: Vec<u64>,
+    /// Whether the gate has ended the call in order, which it does between two batches.
+    is_declined: bool,
+}
+
+impl Progress {
+    /// Finds the part of the pending batch that must not be sent again. An older gate gets all of it.
+    fn on_opened(&mut self, source: &Source, receipt: &Receipt) {
+        let Some(pending) = self.pending.take().filter(|_| receipt.ticket.is_some()) else { return };
+        if let Some(tally) = receipt.previous {
+            let handled = tally.handled.saturating_sub(pending.sent_before).min(BATCH_LEN as u64) as usize;
+            let number = pending.numbers.into_iter().take(handled).max().unwrap_or(0);
+            let is_refused = tally.last_refused > pending.sent_before;
+            on_receipt(source, number, is_refused.then(|| "the reason was lost with the connection".to_owned()));
+        } else if !pending.is_declined {
+            self.doubtful_until = pending.numbers.into_iter().fold(self.doubtful_until, u64::max);
+        }
+    }
+}
+
+async fn call(node: &Node, source: &Source, progress: &mut Progress) -> Result<Infallible, Failure> {
     let call = node.call_bidi_stream(GATE, protocol::publish(&source.feed), ());
     let (mut batches, mut receipts) = call.start_timeout(START_TIMEOUT).await?;
     let max_size =
         node.sessions().first().and_then(|gate| max_message_size(node, gate.name())).ok_or(Failure::Ended)?;
-    let mut reader = Reader::new(source, max_size);
+    let opening = Opening { previous: progress.pending.as_ref().map(|pending| pending.ticket.clone()) };
+    batches.send(Batch { opening: Some(opening), ..Batch::default() }).await.map_err(|_| Failure::Ended)?;
+    let opened = receipts.next().await.ok_or(Failure::Ended)??;
+    progress.on_opened(source, &opened);
+    let mut sent = 0;
+    let mut reader = Reader::new(source, progress.doubtful_until, max_size);
     loop {
         let changed = source.changed.notified();
-        if reader.cursor.after == source.newest() {
+        if reader.cursor.after == source.newest() && !reader.has_gap {
             tokio::select! {
                 biased;
                 _ = receipts.next() => return Err(Failure::Ended),
@@ -60,13 +99,30 @@ async fn call(node: &Node, source: &Source) -> Result<Infallible, Failure> {
                 continue;
             }
             Ok(batch) if batch.publications.is_empty() && batch.gaps.is_empty() => None,
-            Ok(batch) => {
+            Ok(mut batch) => {
+                name_discarded_keys(&mut batch, source, max_size);
                 batches.send(batch).await.map_err(|_| Failure::Ended)?;
-                receipts.next().await.ok_or(Failure::Ended)??.refusal
+                let receipt = receipts.next().await;
+                if !matches!(receipt, Some(Ok(_)))
+                    && let Some(ticket) = opened.ticket.clone()
+                {
+                    let numbers = reader.numbers.clone();
+                    progress.pending =
+                        Some(Pending { ticket, sent_before: sent, numbers, is_declined: receipt.is_none() });
+                }
+                sent += reader.numbers.len() as u64;
+                receipt.ok_or(Failure::Ended)??.refusal
             }
             Err(error) => Some(error.to_string()),
         };
         on_receipt(source, reader.cursor.after, refusal);
+    }
+}
+
+fn name_discarded_keys(batch: &mut Batch, source: &Source, max_size: usize) {
+    if !batch.gaps.is_empty() {
+        let used_keys = source.used_keys.as_ref().map(|pattern| lock(pattern).clone());
+        batch.discarded = used_keys.filter(|pattern| batch.size() + pattern.len() <= max_size);
     }
 }
 
@@ -92,20 +148,24 @@ struct Reader {
     skipped_until: u64,
     /// Whether publications are discarded, and no batch has reported that yet.
     has_gap: bool,
+    /// Numbers of the publications in the last batch.
+    numbers: Vec<u64>,
 }
 
 impl Reader {
     /// A gate has no values of an earlier call, so it gets the latest ones, and then the unconfirmed publications.
-    fn new(source: &Source, max_size: usize) -> Self {
+    fn new(source: &Source, doubtful_until: u64, max_size: usize) -> Self {
         let keeps_latest = source.settings.keeps_latest;
         let confirmed = source.forwarded.borrow().number;
         let log = source.get();
-        let has_gap = confirmed < log.before_history();
+        let passed = confirmed.max(doubtful_until);
+        let is_overrun = passed < log.before_history();
+        let has_gap = is_overrun || confirmed < passed;
         let cursor = match keeps_latest {
-            true => Cursor::with_snapshot(if has_gap { log.newest() } else { confirmed }),
-            false => Cursor::after(confirmed),
+            true => Cursor::with_snapshot(if is_overrun { log.newest() } else { passed }),
+            false => Cursor::after(passed),
         };
-        Self { cursor, header: None, max_size, keeps_latest, skipped_until: 0, has_gap }
+        Self { cursor, header: None, max_size, keeps_latest, skipped_until: 0, has_gap, numbers: Vec::new() }
     }
 
     /// Returns an error in place of a value that the gate cannot take, and `None` if the log has lost a removal.
@@ -114,6 +174,7 @@ impl Reader {
         if self.keeps_latest && read.newest - self.cursor.complete_after() > MAX_BACKLOG {
             self.skipped_until = read.newest;
         }
+        self.numbers.clear();
         let mut batch = Batch::default();
         let mut size = 0;
         for Found { number, record, is_replaced } in &read.records {
@@ -143,6 +204,7 @@ impl Reader {
             self.header = header;
             self.report_gap(&mut batch);
             batch.publications.push(publication);
+            self.numbers.push(*number);
         }
         // The receipt also confirms the skipped numbers, so a later call would not report their gap.
         if !batch.publications.is_empty() || read.end == read.newest {

@@ -40,12 +40,16 @@ impl Ledger {
         CallId(self.last_call)
     }
 
-    /// Returns the keys that no other call has written since, in ascending order.
-    pub(super) fn end_call(&mut self, call: CallId) -> Vec<String> {
-        let mut keys: Vec<_> = self.calls[&call].keys.iter().cloned().collect();
+    /// The call must have no keys.
+    pub(super) fn end_call(&mut self, call: CallId) {
+        self.calls.remove(&call);
+    }
+
+    /// Removes the selected keys of a call that no other call has written since. Returns them in ascending order.
+    pub(super) fn take_keys(&mut self, call: CallId, selects: impl Fn(&str) -> bool) -> Vec<String> {
+        let mut keys: Vec<_> = self.calls[&call].keys.iter().filter(|key| selects(key)).cloned().collect();
         keys.sort();
         keys.iter().for_each(|key| self.remove(key));
-        self.calls.remove(&call);
         keys
     }
 

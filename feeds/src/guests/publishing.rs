@@ -1,5 +1,6 @@
 //! The handler that publishes for a guest.
 
+use std::convert::Infallible;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -8,26 +9,33 @@ use distribute::guest::{Gate, GuestName};
 use distribute::message::Envelope;
 use distribute::rpc::{RequestStream, StreamSender};
 use distribute::{Bytes, Message, Node};
+use tokio::time::sleep;
 
+use super::drain::Drain;
 use super::ledger::{CallId, Ledger};
-use super::protocol::{self, BATCH_LEN, Batch, Publication, Receipt};
-use super::{Drain, pace};
+use super::protocol::{self, BATCH_LEN, Batch, Opening, Publication, Receipt, Ticket};
+use super::tallies::{self, Tallies};
+use super::{RULE_INTERVAL, pace};
 use crate::error::FeedError;
 use crate::feed::Feed;
-use crate::key::check_key;
+use crate::key::{check_key, check_pattern};
 use crate::lock;
-use crate::log::Log;
-use crate::publisher::RawPublisher;
+use crate::log::{Log, Settings};
+use crate::publisher::{Publisher, RawPublisher};
 
 /// Number of guests that can fill the memory for latest values.
 const SHARES: usize = 64;
+
+/// Maximum number of records for one gap. With more allowed patterns, a gap can concern the keys of other guests.
+const MAX_GAP_PATTERNS: usize = 16;
 
 impl<T: Message> Feed<T> {
     /// Lets the guests of a gate publish to this feed, if they may call `feed.NAME.publish`. Needs the feature `guests`.
     ///
     /// `keys` returns the [patterns](Self::subscribe) of the keys that a guest may write, as in
     /// `|guest| [format!("{guest}/**")]`. The gate decodes each value, and publishes it with one publisher of its member. It
-    /// removes the latest values of a guest when that publisher or session of the guest ends.
+    /// removes the latest values of a guest when that publisher or session of the guest ends. It calls `keys` for each batch and
+    /// every 5 s, and also removes the values that are no longer allowed.
     ///
     /// Each guest has a 64th of [`max_latest_size`](Self::max_latest_size), and the
     /// [rate](distribute::guest::GateBuilder::max_rate) of the gate.
@@ -43,8 +51,10 @@ impl<T: Message> Feed<T> {
         K: IntoIterator<Item: Into<String>>,
     {
         let rule = GuestRule::new(gate.node(), protocol::publish(self.name()).name(), keys);
-        let publisher = self.publisher(gate.member())?.raw;
-        serve(gate, Shared { rule, publisher, recode: recode::<T>, ledger: Mutex::default() })
+        let settings = Settings { is_for_guests: true, ..self.settings };
+        let publisher = Publisher::<T>::start(gate.member(), self.name(), settings)?.raw;
+        let tallies = Tallies::of(gate.member())?;
+        serve(gate, Shared { rule, publisher, recode: recode::<T>, ledger: Mutex::default(), tallies })
     }
 }
 
@@ -59,10 +69,29 @@ struct Shared {
     publisher: Arc<RawPublisher>,
     recode: fn(&GuestCall, &Node, &Envelope) -> Result<Envelope, String>,
     ledger: Mutex<Ledger>,
+    tallies: Arc<Mutex<Tallies>>,
+}
+
+impl Shared {
+    fn remove_values(&self, call: CallId, selects: impl Fn(&str) -> bool) {
+        let mut ledger = lock(&self.ledger);
+        for key in ledger.take_keys(call, selects) {
+            // Fails only if the publisher ends, with all its keys.
+            let _ = self.publisher.remove(&key);
+        }
+    }
+
+    async fn enforce_rule(&self, call: CallId) -> Infallible {
+        loop {
+            sleep(RULE_INTERVAL).await;
+            let guest = self.rule.caller();
+            self.remove_values(call, |key| !guest.allows(key));
+        }
+    }
 }
 
 fn serve(gate: &Gate, shared: Shared) -> Result<(), FeedError> {
-    let drain = Drain::of(gate)?;
+    let drain = Drain::for_publishers(gate)?;
     let method = protocol::publish(&shared.publisher.source.feed);
     let shared = Arc::new(shared);
     let handler =
@@ -70,21 +99,14 @@ fn serve(gate: &Gate, shared: Shared) -> Result<(), FeedError> {
     gate.node().handle_bidi_stream(method, handler).map(drop).map_err(FeedError::of_registry)
 }
 
-async fn handle(
-    shared: Arc<Shared>,
-    mut requests: RequestStream<Batch>,
-    mut responses: StreamSender<Receipt>,
-) -> Option<()> {
+async fn handle(shared: Arc<Shared>, requests: RequestStream<Batch>, responses: StreamSender<Receipt>) -> Option<()> {
     let guest = shared.rule.caller();
     let id = lock(&shared.ledger).start_call(guest.name.clone());
-    let mut call = Call { shared, guest, id, header: None };
-    loop {
-        let batch = requests
-            .next()
-            .await?
-            .ok()
-            .filter(|batch| batch.publications.len() <= BATCH_LEN && batch.gaps.len() <= BATCH_LEN + 1)?;
-        responses.send(call.apply(batch).await?).await.ok()?;
+    let mut call = Call { shared: shared.clone(), guest, id, header: None, serial: None };
+    tokio::select! {
+        biased;
+        never = shared.enforce_rule(id), if shared.publisher.source.settings.keeps_latest => match never {},
+        ended = call.run(requests, responses) => ended,
     }
 }
 
@@ -93,6 +115,8 @@ struct Call {
     guest: GuestCall,
     id: CallId,
     header: Option<Envelope>,
+    /// Serial of its tally. An older guest asks for none.
+    serial: Option<u64>,
 }
 
 enum Failure {
@@ -108,51 +132,116 @@ impl From<String> for Failure {
 }
 
 impl Call {
-    async fn apply(&mut self, Batch { gaps, header, publications }: Batch) -> Option<Receipt> {
-        let size = header.as_ref().map_or(0, Bytes::len) + publications.iter().map(Publication::size).sum::<usize>();
-        pace(&self.guest, publications.len(), size).await;
+    async fn run(&mut self, mut requests: RequestStream<Batch>, mut responses: StreamSender<Receipt>) -> Option<()> {
+        loop {
+            let mut batch = requests.next().await?.ok()?;
+            if batch.publications.len() > BATCH_LEN || batch.gaps.len() > BATCH_LEN + 1 {
+                return None;
+            }
+            pace(&self.guest, batch.publications.len(), batch.size()).await;
+            let receipt = match batch.opening.take() {
+                Some(opening) => Box::pin(self.open(opening)).await?,
+                None => self.apply(batch).await?,
+            };
+            responses.send(receipt).await.ok()?;
+        }
+    }
+
+    async fn open(&mut self, opening: Opening) -> Option<Receipt> {
+        if self.serial.is_some() {
+            return None;
+        }
+        let member = &self.shared.publisher.node;
+        let previous = match opening.previous {
+            Some(ticket) => tallies::close(member, self.guest.name.clone(), ticket).await,
+            None => None,
+        };
+        let serial = lock(&self.shared.tallies).start(self.guest.name.clone());
+        self.serial = Some(serial);
+        Some(Receipt { refusal: None, ticket: Some(Ticket { member: member.id(), serial }), previous })
+    }
+
+    async fn apply(&mut self, Batch { gaps, header, publications, discarded, .. }: Batch) -> Option<Receipt> {
+        self.guest = self.shared.rule.caller();
         if let Some(header) = header {
             self.header = Some(Envelope::from_bytes(header).ok()?.with_body(Bytes::new()));
         }
-        let mut refusal = None;
-        self.pass_gap(&gaps, 0)?;
+        let mut receipt = Receipt::default();
+        if gaps.contains(&0) {
+            self.add_gap(discarded.as_deref())?;
+        }
         for (place, publication) in (1..).zip(publications) {
-            match self.publish(publication).await {
+            let checked = self.check(&publication).await;
+            match self.count(|| self.publish(&publication.key, checked?)) {
                 Ok(()) => {}
-                Err(Failure::Refused(reason)) => _ = refusal.get_or_insert(reason),
+                Err(Failure::Refused(reason)) => _ = receipt.refusal.get_or_insert(reason),
                 Err(Failure::Ended) => return None,
             }
-            self.pass_gap(&gaps, place)?;
+            if gaps.contains(&place) {
+                self.add_gap(discarded.as_deref())?;
+            }
         }
-        Some(Receipt { refusal })
+        Some(receipt)
     }
 
-    fn pass_gap(&self, gaps: &[u8], place: u8) -> Option<()> {
+    /// The gap concerns the keys that the guest names, or else all keys that it may write.
+    fn add_gap(&self, discarded: Option<&str>) -> Option<()> {
+        let is_valid = |pattern: &&str| check_pattern(pattern).is_ok();
+        let allowed = self.guest.patterns();
+        let patterns = match discarded.filter(is_valid) {
+            Some(pattern) if self.guest.allows(pattern) => vec![pattern],
+            _ if allowed.len() <= MAX_GAP_PATTERNS && allowed.iter().all(|it| is_valid(&it.as_str())) => {
+                allowed.iter().map(String::as_str).collect()
+            }
+            pattern => vec![pattern.unwrap_or("**")],
+        };
         let add = |log: &mut Log| {
-            log.add_hole();
+            patterns.iter().for_each(|pattern| log.add_hole(pattern.as_bytes()));
             Ok(())
         };
-        if gaps.contains(&place) { self.shared.publisher.source.write(add).ok() } else { Some(()) }
+        self.shared.publisher.source.write(add).ok()
     }
 
-    async fn publish(&self, publication: Publication) -> Result<(), Failure> {
-        let Shared { publisher, recode, ledger, .. } = &*self.shared;
-        let paid = publication.size();
+    /// Returns the value of a publication, or `None` for a removal.
+    async fn check(&mut self, publication: &Publication) -> Result<Option<Envelope>, Failure> {
         let Publication { key, body } = publication;
-        check_key(&key).map_err(|error| self.guest.refuse("key", &error))?;
-        self.guest.check_keys(&key)?;
-        let Some(body) = body else {
-            let mut ledger = lock(ledger);
-            ledger.remove(&key);
-            return publisher.remove(&key).map_err(|_| Failure::Ended);
-        };
-        let envelope = self.header.clone().ok_or(Failure::Ended)?.with_body(body);
-        let envelope = recode(&self.guest, &self.guest.gate().ok_or(Failure::Ended)?, &envelope)?;
-        if envelope.body_len() > paid {
+        check_key(key).map_err(|error| self.guest.refuse("key", &error))?;
+        self.guest.check_keys(key)?;
+        let Some(body) = body else { return Ok(None) };
+        let envelope = self.header.clone().ok_or(Failure::Ended)?.with_body(body.clone());
+        let envelope = (self.shared.recode)(&self.guest, &self.guest.gate().ok_or(Failure::Ended)?, &envelope)?;
+        if envelope.body_len() > publication.size() {
             // The type of the gate has filled in defaults.
-            pace(&self.guest, 0, envelope.body_len() - paid).await;
+            pace(&self.guest, 0, envelope.body_len() - publication.size()).await;
+            self.guest = self.shared.rule.caller();
         }
-        self.write(&key, envelope).map_err(|error| match error {
+        Ok(Some(envelope))
+    }
+
+    /// Publishes under the lock of the tally, so that a closed tally is final.
+    fn count(&self, publish: impl FnOnce() -> Result<(), Failure>) -> Result<(), Failure> {
+        let Some(serial) = self.serial else { return publish() };
+        let mut tallies = lock(&self.shared.tallies);
+        let tally = tallies.get(serial).ok_or(Failure::Ended)?;
+        let result = publish();
+        match result {
+            Ok(()) => tally.handled += 1,
+            Err(Failure::Refused(_)) => {
+                tally.handled += 1;
+                tally.last_refused = tally.handled;
+            }
+            Err(Failure::Ended) => {}
+        }
+        result
+    }
+
+    fn publish(&self, key: &str, value: Option<Envelope>) -> Result<(), Failure> {
+        let Some(envelope) = value else {
+            let mut ledger = lock(&self.shared.ledger);
+            ledger.remove(key);
+            return self.shared.publisher.remove(key).map_err(|_| Failure::Ended);
+        };
+        self.write(key, envelope).map_err(|error| match error {
             FeedError::Shutdown => Failure::Ended,
             error => self.guest.refuse("size", &error).into(),
         })
@@ -178,10 +267,10 @@ impl Call {
 
 impl Drop for Call {
     fn drop(&mut self) {
-        let mut ledger = lock(&self.shared.ledger);
-        for key in ledger.end_call(self.id) {
-            // Fails only if the publisher ends, with all its keys.
-            let _ = self.shared.publisher.remove(&key);
+        self.shared.remove_values(self.id, |_| true);
+        lock(&self.shared.ledger).end_call(self.id);
+        if let Some(serial) = self.serial {
+            lock(&self.shared.tallies).end(serial);
         }
     }
 }

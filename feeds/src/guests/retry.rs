@@ -17,6 +17,10 @@ const CALLS: BackoffPolicy =
 /// Time from which a missing method or a limit counts as a refusal. A gate opens its feeds soon after its start.
 const LASTING: Duration = Duration::from_millis(1500);
 
+/// Number of refusals in a row after which the pauses are longer, and their factor. A device may pay for its traffic.
+const MANY_REFUSALS: u32 = 60;
+const SLOWDOWN: u32 = 12;
+
 /// Reason for the end of a call.
 pub(super) enum Failure {
     Call(CallError),
@@ -37,11 +41,18 @@ pub(super) struct Retry {
     rejected_since: Option<Instant>,
     last_start: Instant,
     logged: Option<String>,
+    refusals: u32,
 }
 
 impl Retry {
     pub(super) fn new(node: &Node) -> Self {
-        Self { backoff: Backoff::new(node, CALLS), rejected_since: None, last_start: Instant::now(), logged: None }
+        Self {
+            backoff: Backoff::new(node, CALLS),
+            rejected_since: None,
+            last_start: Instant::now(),
+            logged: None,
+            refusals: 0,
+        }
     }
 
     /// Returns the reason if the gate will refuse the next call too, and logs it once.
@@ -70,6 +81,7 @@ impl Retry {
         if reason.is_some() && reason != self.logged {
             tracing::warn!(target: TARGET, feed, reason, "gate refuses a feed");
         }
+        self.refusals = if reason.is_some() { self.refusals.saturating_add(1) } else { 0 };
         self.logged.clone_from(&reason);
         reason
     }
@@ -78,7 +90,8 @@ impl Retry {
     pub(super) async fn pause(&mut self, node: &Node) {
         let mut sessions = node.subscribe();
         let changed = async { while let Some(Event::Snapshot(_)) = sessions.next().await {} };
-        let _ = timeout(self.backoff.next_delay(), changed).await;
+        let factor = if self.refusals > MANY_REFUSALS { SLOWDOWN } else { 1 };
+        let _ = timeout(factor * self.backoff.next_delay(), changed).await;
         self.last_start = Instant::now();
     }
 }

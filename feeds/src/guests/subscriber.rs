@@ -1,17 +1,20 @@
 //! The task that subscribes at the gate, again after each interruption.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeSet, VecDeque};
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
+use distribute::__companion::max_message_size;
 use distribute::guest::GATE;
 use distribute::message::Envelope;
-use distribute::rpc::ResponseStream;
+use distribute::rpc::{RequestSender, ResponseStream};
 use distribute::{MailboxId, Node};
 use tokio::sync::mpsc;
+use tokio::time::Instant;
 
-use super::protocol::{self, Event, Interest, Publication, Update};
+use super::bookmarks::Bookmarks;
+use super::protocol::{self, Event, Hello, Interest, Publication, Update};
 use super::retry::{Failure, Retry, START_TIMEOUT};
 use crate::error::FeedError;
 use crate::queue::{Content, Item, Kind};
@@ -31,14 +34,24 @@ impl GateEvents {
         pattern: String,
         kind: Kind,
     ) -> Result<(Self, Vec<MailboxId>), FeedError> {
-        let interest = Interest { pattern, replays: kind == Kind::Replay, is_map: kind == Kind::Map };
-        let mut caller = Caller { node: node.clone(), feed, interest, retry: Retry::new(&node) };
-        let (updates, publishers) = caller.open().await?;
-        caller.interest.replays = false;
+        let interest = Interest {
+            pattern,
+            replays: kind == Kind::Replay,
+            is_map: kind == Kind::Map,
+            wants_hello: true,
+            resume: None,
+        };
+        let mut caller =
+            Caller { node: node.clone(), feed, interest, retry: Retry::new(&node), is_first: true, refused: None };
+        let mut bookmarks = Bookmarks::default();
+        let Opened { call, publishers, start } = caller.open(&bookmarks).await?;
+        caller.is_first = false;
+        if let Start::New { began } = start {
+            bookmarks.restart(began, &publishers);
+        }
         let (sender, batches) = mpsc::channel(1);
-        let known = publishers.iter().map(|publisher| (publisher.clone(), false)).collect();
-        let reader = Reader { known, batch: Vec::new(), sender };
-        Ok((Self { batches, _task: Task::spawn(&node, reader.run(caller, updates)) }, publishers))
+        let reader = Reader { bookmarks, batch: Vec::new(), sender };
+        Ok((Self { batches, _task: Task::spawn(&node, reader.run(caller, call)) }, publishers))
     }
 
     /// Adds no item only after the node has stopped.
@@ -52,15 +65,36 @@ struct Caller {
     feed: String,
     interest: Interest,
     retry: Retry,
+    is_first: bool,
+    /// The last call, if the gate has refused its pattern. The gate ends it when that changes.
+    refused: Option<Call>,
 }
 
-type Opened = (ResponseStream<Update>, Vec<MailboxId>);
+struct Call {
+    updates: ResponseStream<Update>,
+    /// `None` at an older gate.
+    pongs: Option<RequestSender<()>>,
+}
+
+struct Opened {
+    call: Call,
+    publishers: Vec<MailboxId>,
+    start: Start,
+}
+
+enum Start {
+    /// Has no time at an older gate, which sends no positions.
+    New {
+        began: Option<Instant>,
+    },
+    Resumed,
+}
 
 impl Caller {
-    async fn open(&mut self) -> Result<Opened, FeedError> {
+    async fn open(&mut self, bookmarks: &Bookmarks) -> Result<Opened, FeedError> {
         loop {
             self.node.ready().await.map_err(FeedError::of_registry)?;
-            let failure = match self.call().await {
+            let failure = match self.call(bookmarks).await {
                 Ok(opened) => return Ok(opened),
                 Err(failure) => failure,
             };
@@ -71,22 +105,52 @@ impl Caller {
         }
     }
 
-    async fn call(&self) -> Result<Opened, Failure> {
-        let call = self.node.call_stream(GATE, protocol::subscribe(&self.feed), self.interest.clone());
-        let mut updates = call.timeout(START_TIMEOUT).idle_timeout(None).await?;
-        match updates.next().await.transpose()? {
-            Some(Update::Started(publishers)) => Ok((updates, publishers)),
-            Some(Update::Refused(reason)) => Err(Failure::Refused(reason)),
-            Some(Update::Events(_)) | None => Err(Failure::Ended),
+    /// A subscription that starts again must not repeat its replay.
+    fn new_interest(&self) -> Interest {
+        Interest { replays: self.interest.replays && self.is_first, ..self.interest.clone() }
+    }
+
+    async fn call(&mut self, bookmarks: &Bookmarks) -> Result<Opened, Failure> {
+        let first = self.node.call_stream(GATE, protocol::subscribe(&self.feed), self.new_interest());
+        let mut call = Call { updates: first.timeout(START_TIMEOUT).idle_timeout(None).await?, pongs: None };
+        let mut start = Start::New { began: None };
+        let mut update = call.updates.next().await.transpose()?;
+        if let Some(Update::Hello(hello)) = update {
+            // Its end frees a stream.
+            call.updates.next().await.transpose()?;
+            (call, start) = self.call_after_hello(hello, bookmarks).await?;
+            update = call.updates.next().await.transpose()?;
+        }
+        match update {
+            Some(Update::Started(publishers)) => Ok(Opened { call, publishers, start }),
+            Some(Update::Refused(reason)) => {
+                self.refused = Some(call);
+                Err(Failure::Refused(reason))
+            }
+            _ => Err(Failure::Ended),
         }
     }
 
+    async fn call_after_hello(&mut self, hello: Hello, bookmarks: &Bookmarks) -> Result<(Call, Start), Failure> {
+        let max_size = max_message_size(&self.node, hello.gate.name()).ok_or(Failure::Ended)?;
+        let (interest, start) = match bookmarks.resume(hello, max_size) {
+            None => (self.new_interest(), Start::New { began: Some(Instant::now()) }),
+            resume => (Interest { resume, ..self.interest.clone() }, Start::Resumed),
+        };
+        let call = self.node.call_bidi_stream(GATE, protocol::subscribe_2(&self.feed), interest);
+        let (pongs, updates) = call.start_timeout(START_TIMEOUT).await?;
+        Ok((Call { updates, pongs: Some(pongs) }, start))
+    }
+
     /// Continues after refusals, because the gate or the credential may change. Returns `None` if the node has stopped.
-    async fn reopen(&mut self, failure: Failure) -> Option<Opened> {
+    async fn reopen(&mut self, failure: Failure, bookmarks: &Bookmarks) -> Option<Opened> {
         self.retry.on_failure(&self.feed, failure);
         loop {
             self.retry.pause(&self.node).await;
-            match self.open().await {
+            if let Some(mut refused) = self.refused.take() {
+                refused.updates.next().await;
+            }
+            match self.open(bookmarks).await {
                 Err(FeedError::Refused(_)) => {}
                 result => return result.ok(),
             }
@@ -95,49 +159,82 @@ impl Caller {
 }
 
 struct Reader {
-    /// The publishers that have not ended, and whether their last item was an interruption.
-    known: BTreeMap<MailboxId, bool>,
+    bookmarks: Bookmarks,
     batch: Vec<Arc<Item>>,
     sender: mpsc::Sender<Vec<Arc<Item>>>,
 }
 
 impl Reader {
-    async fn run(mut self, mut caller: Caller, mut updates: ResponseStream<Update>) {
+    async fn run(mut self, mut caller: Caller, mut call: Call) {
         loop {
-            let Err(failure) = self.read(updates).await;
-            for (publisher, _) in self.known.clone().iter().filter(|(_, is_interrupted)| !**is_interrupted) {
-                self.push(publisher, Content::Interrupted);
+            let Err(failure) = self.read(call).await;
+            for publisher in self.bookmarks.publishers() {
+                self.push(&publisher, None, Content::Interrupted);
             }
             self.deliver().await;
-            let Some((reopened, publishers)) = caller.reopen(failure).await else { return };
-            updates = reopened;
-            self.on_reopened(&caller.node, publishers.into_iter().collect());
+            let Some(opened) = caller.reopen(failure, &self.bookmarks).await else { return };
+            call = opened.call;
+            match opened.start {
+                Start::Resumed => self.on_resumed(&caller, &opened.publishers),
+                Start::New { began } => {
+                    caller.interest.replays = false;
+                    self.on_restarted(&caller.node, &opened.publishers);
+                    self.bookmarks.restart(began, &opened.publishers);
+                }
+            }
             self.deliver().await;
+        }
+    }
+
+    fn on_resumed(&mut self, caller: &Caller, publishers: &[MailboxId]) {
+        let known = self.bookmarks.publishers();
+        // No `Interrupted` has shown this outage.
+        if known.is_empty() && publishers.is_empty() {
+            self.report_unknown_gap(&caller.node);
+        }
+        // A map keeps the outdated values of each publisher until that has sent its latest ones.
+        if caller.interest.is_map {
+            self.batch.extend(known.iter().map(|publisher| Item::unnumbered(publisher, Content::Reset)));
         }
     }
 
     /// The new call starts with the latest values, so each publisher has a gap.
-    fn on_reopened(&mut self, node: &Node, publishers: BTreeSet<MailboxId>) {
+    fn on_restarted(&mut self, node: &Node, publishers: &[MailboxId]) {
+        let publishers = BTreeSet::from_iter(publishers);
         if publishers.is_empty() {
-            // A publisher may have started and ended in between. Each event needs an id.
-            let unknown = node.mailbox::<()>().id();
-            self.push(&unknown, Content::Reconnected);
-            self.push(&unknown, Content::Ended);
+            self.report_unknown_gap(node);
         }
-        for publisher in self.known.clone().keys().filter(|known| !publishers.contains(known)) {
-            self.push(publisher, Content::Lost);
-            self.push(publisher, Content::Ended);
+        for publisher in self.bookmarks.publishers().iter().filter(|known| !publishers.contains(known)) {
+            self.push(publisher, None, Content::Lost);
+            self.push(publisher, None, Content::Ended);
         }
-        for publisher in &publishers {
-            self.push(publisher, Content::Reconnected);
-            self.push(publisher, Content::Reset);
+        for publisher in publishers {
+            self.push(publisher, None, Content::Reconnected);
+            self.push(publisher, None, Content::Reset);
         }
     }
 
-    async fn read(&mut self, mut updates: ResponseStream<Update>) -> Result<Infallible, Failure> {
+    /// A publisher may have started and ended in between. Each event needs an id.
+    fn report_unknown_gap(&mut self, node: &Node) {
+        let unknown = node.mailbox::<()>().id();
+        self.push(&unknown, None, Content::Reconnected);
+        self.push(&unknown, None, Content::Ended);
+    }
+
+    async fn read(&mut self, mut call: Call) -> Result<Infallible, Failure> {
         let mut publisher = None;
         let mut header = None;
-        while let Some(Update::Events(events)) = updates.next().await.transpose()? {
+        let mut number = None;
+        loop {
+            let events = match (call.updates.next().await.transpose()?, &mut call.pongs) {
+                (Some(Update::Events(events)), _) => events,
+                (Some(Update::Ping), Some(pongs)) => {
+                    // The updates have the last events, and the reason for a failure.
+                    let _ = pongs.send(()).await;
+                    continue;
+                }
+                _ => return Err(Failure::Ended),
+            };
             for event in events {
                 let content = match event {
                     Event::Publisher(id) => {
@@ -152,6 +249,11 @@ impl Reader {
                         Content::Value { key, header: header.clone().ok_or(Failure::Ended)?, body }
                     }
                     Event::Published(Publication { key, body: None }) => Content::Removed { key },
+                    Event::Number(next) => {
+                        number = Some(next);
+                        continue;
+                    }
+                    Event::Position(position) => Content::Position(position.into()),
                     Event::Overrun => Content::Overrun,
                     Event::Lost => Content::Lost,
                     Event::Interrupted => Content::Interrupted,
@@ -159,19 +261,22 @@ impl Reader {
                     Event::Reset => Content::Reset,
                     Event::Ended => Content::Ended,
                 };
-                self.push(publisher.as_ref().ok_or(Failure::Ended)?, content);
+                self.push(publisher.as_ref().ok_or(Failure::Ended)?, number.take(), content);
             }
             self.deliver().await;
         }
-        Err(Failure::Ended)
     }
 
-    fn push(&mut self, publisher: &MailboxId, content: Content) {
-        match content {
-            Content::Ended => self.known.remove(publisher),
-            _ => self.known.insert(publisher.clone(), matches!(content, Content::Interrupted)),
+    fn push(&mut self, publisher: &MailboxId, number: Option<u64>, content: Content) {
+        let is_event = match content {
+            Content::Position(_) => false,
+            Content::Interrupted => !self.bookmarks.is_interrupted(publisher),
+            _ => true,
         };
-        self.batch.push(Arc::new(Item { publisher: publisher.clone(), content }));
+        self.bookmarks.on_item(publisher, number, &content);
+        if is_event {
+            self.batch.push(Item::unnumbered(publisher, content));
+        }
     }
 
     async fn deliver(&mut self) {

@@ -1,24 +1,28 @@
 //! The handler that subscribes for a guest.
 
-use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::sync::Arc;
-use std::task::{Context, Poll};
 use std::time::Duration;
 
-use distribute::__companion::{GuestRule, max_message_size};
+use distribute::__companion::{GuestRule, max_message_size, round_trip, serve_until_drained};
 use distribute::guest::{Gate, GuestName};
-use distribute::message::Envelope;
-use distribute::rpc::StreamSender;
-use distribute::{MailboxId, Node};
+use distribute::node::WeakNode;
+use distribute::rpc::{RequestStream, StreamSender};
+use distribute::{CallContext, Node, NodeId};
+use tokio::time::{Instant, sleep};
 
-use super::protocol::{self, BATCH_SIZE, Event, Interest, Publication, Update};
-use super::{Drain, pace};
+use super::absent::{self, Absent};
+use super::drain::Drain;
+use super::protocol::{self, BATCH_SIZE, Bookmark, Event, Hello, Interest, MAX_BOOKMARKS, Resume, Update};
+use super::writer::Writer;
+use super::{RULE_INTERVAL, pace};
 use crate::error::{FeedError, check_node};
 use crate::feed::Feed;
 use crate::key::check_pattern;
-use crate::queue::{Content, Item, Kind};
+use crate::queue::Kind;
+use crate::resumption::{Known, Resumption};
 use crate::subscription::{Options, RawSubscription};
+use crate::window::{Path, Window};
 
 /// Number of messages as which the start of a subscription counts, because it causes work on each publisher.
 const START_COST: usize = 10;
@@ -31,7 +35,8 @@ impl<T> Feed<T> {
     /// Lets the guests of a gate subscribe to this feed, if they may call `feed.NAME.subscribe`. Needs the feature `guests`.
     ///
     /// `keys` returns the [patterns](Self::subscribe) of the keys that a guest may read, as in `|_| ["**"]`. The pattern of a
-    /// subscription must lie within one of them. The gate buffers 1 MiB for each subscription, and no publisher waits for it.
+    /// subscription must lie within one of them. The gate calls `keys` every 5 s for each subscription, and interrupts that while
+    /// it is not allowed. It buffers 1 MiB for a subscription and 2 MiB for a map, and no publisher waits for either.
     ///
     /// # Errors
     /// [`FeedError::Registry`] if it was called before, [`FeedError::HiddenNode`] or [`FeedError::Shutdown`].
@@ -50,116 +55,158 @@ impl<T> Feed<T> {
 struct Shared {
     rule: GuestRule,
     member: Node,
+    gate: WeakNode,
+    gate_id: NodeId,
     feed: String,
+    drain: Drain,
+    started: Instant,
 }
+
+/// `None` in the call of an older guest.
+type Pongs = Option<RequestStream<()>>;
 
 fn serve(gate: &Gate, feed: &str, rule: GuestRule) -> Result<(), FeedError> {
     check_node(gate.member())?;
-    let drain = Drain::of(gate)?;
-    let shared = Arc::new(Shared { rule, member: gate.member().clone(), feed: feed.to_owned() });
-    let handler = move |interest, updates| {
-        drain.clone().limit(LAST_EVENTS_TIMEOUT, Box::pin(handle(shared.clone(), drain.clone(), interest, updates)))
+    let node = gate.node();
+    let shared = Arc::new(Shared {
+        rule,
+        member: gate.member().clone(),
+        gate: node.downgrade(),
+        gate_id: node.id(),
+        feed: feed.to_owned(),
+        drain: Drain::for_subscriptions(gate, feed)?,
+        started: Instant::now(),
+    });
+    let first = move |interest, pongs, updates| {
+        shared.drain.clone().limit(LAST_EVENTS_TIMEOUT, Box::pin(shared.clone().handle(interest, pongs, updates)))
     };
-    gate.node().handle_stream(protocol::subscribe(feed), handler).map(drop).map_err(FeedError::of_registry)
+    let second = first.clone();
+    let served = [
+        node.handle_bidi_stream(protocol::subscribe_2(feed), move |interest, pongs, updates| {
+            second(interest, Some(pongs), updates)
+        }),
+        node.handle_stream(protocol::subscribe(feed), move |interest, updates| first(interest, None, updates)),
+    ];
+    for handle in served {
+        serve_until_drained(&handle.map_err(FeedError::of_registry)?);
+    }
+    Ok(())
 }
 
-async fn handle(
-    shared: Arc<Shared>,
-    mut drain: Drain,
-    Interest { pattern, replays, is_map }: Interest,
-    mut updates: StreamSender<Update>,
-) -> Option<()> {
-    let guest = shared.rule.caller();
-    pace(&guest, START_COST, pattern.len()).await;
-    let checked = check_pattern(&pattern).map_err(|error| guest.refuse("key", &error));
-    if let Err(reason) = checked.and_then(|()| guest.check_keys(&pattern)) {
-        return updates.send(Update::Refused(reason)).await.ok();
+impl Shared {
+    async fn handle(
+        self: Arc<Self>,
+        interest: Interest,
+        pongs: Pongs,
+        mut updates: StreamSender<Update>,
+    ) -> Option<()> {
+        if interest.wants_hello && pongs.is_none() {
+            let hello = Hello { gate: self.gate_id.clone(), time: self.started.elapsed() };
+            return updates.send(Update::Hello(hello)).await.ok();
+        }
+        let bookmarks = interest.resume.as_ref().map_or(&[][..], |resume| &resume.bookmarks);
+        if bookmarks.len() > MAX_BOOKMARKS {
+            return None;
+        }
+        let size = interest.pattern.len() + bookmarks.iter().map(Bookmark::size).sum::<usize>();
+        pace(&self.rule.caller(), START_COST, size).await;
+        if let Err(error) = check_pattern(&interest.pattern) {
+            return updates.send(Update::Refused(self.rule.caller().refuse("key", &error))).await.ok();
+        }
+        let pattern = interest.pattern.clone();
+        if let Err(reason) = self.rule.caller().check_keys(&pattern) {
+            updates.send(Update::Refused(reason)).await.ok()?;
+            // The guest calls again at the end of this call, so the refusal causes no traffic.
+            if pongs.is_some() {
+                self.rule_changed(&pattern, false).await;
+            }
+            return None;
+        }
+        tokio::select! {
+            biased;
+            () = self.rule_changed(&pattern, true) => None,
+            ended = self.run(interest, pongs, &mut updates) => ended,
+        }
     }
-    let options = Options {
-        node: shared.member.clone(),
-        feed: shared.feed.clone(),
-        pattern,
-        kind: match (is_map, replays) {
+
+    async fn rule_changed(&self, pattern: &str, was_allowed: bool) {
+        loop {
+            sleep(RULE_INTERVAL).await;
+            if self.rule.caller().allows(pattern) != was_allowed {
+                return;
+            }
+        }
+    }
+
+    /// Returns `None` if the guest has changed its gate since the hello.
+    fn resumption(&self, Resume { hello, age, bookmarks }: Resume, kind: Kind) -> Option<Box<Resumption>> {
+        let since_hello = self.started.elapsed().checked_sub(hello.time).filter(|_| hello.gate == self.gate_id)?;
+        let known = bookmarks.into_iter().map(|Bookmark { publisher, position, interrupted_for }| {
+            let cursor = position.filter(|_| kind != Kind::Map).map(Into::into);
+            (publisher, Known { cursor, is_open: interrupted_for.is_some() })
+        });
+        let age = if kind == Kind::Map { Duration::ZERO } else { age.saturating_add(since_hello) };
+        Some(Box::new(Resumption { age, known: known.collect() }))
+    }
+
+    async fn run(&self, interest: Interest, pongs: Pongs, updates: &mut StreamSender<Update>) -> Option<()> {
+        let Interest { pattern, replays, is_map, resume, .. } = interest;
+        let kind = match (is_map, replays) {
             (true, _) => Kind::Map,
             (false, true) => Kind::Replay,
             (false, false) => Kind::Live,
-        },
-        is_untyped: false,
-        is_for_guest: true,
-    };
-    let (subscription, publishers) = RawSubscription::start(options).await.ok()?;
-    let max_size = max_message_size(&guest.gate()?, &guest.name)?;
-    updates.send(Update::Started(publishers)).await.ok()?;
-    let mut writer = Writer { subscription, max_size, publisher: None, header: None, unsent: VecDeque::new() };
-    loop {
-        let events = tokio::select! {
+        };
+        // The age of the subscription must include this wait.
+        self.member.ready().await.ok()?;
+        let absent = resume.iter().flat_map(|resume| &resume.bookmarks).filter_map(Absent::of).collect();
+        let resumption = match resume {
+            Some(resume) => Some(self.resumption(*resume, kind)?),
+            None => None,
+        };
+        let node = self.member.clone();
+        let feed = self.feed.clone();
+        let options = Options { node, feed, pattern, kind, is_untyped: false, is_for_guest: true, resumption };
+        let (subscription, publishers) = Box::pin(RawSubscription::start(options)).await.ok()?;
+        let guest = CallContext::current()?.caller().clone();
+        let max_size = max_message_size(&self.gate.upgrade()?, guest.name())?;
+        updates.send(Update::Started(publishers)).await.ok()?;
+        let watching = absent::watch(absent, subscription.subscriber.state.clone(), subscription.id);
+        let mut writer = Writer::new(subscription, kind, pongs.is_some(), max_size);
+        tokio::select! {
             biased;
-            events = poll_fn(|context| writer.poll_events(context)) => events?,
-            () = drain.passed(QUIET_TIME) => return None,
-        };
-        updates.send(Update::Events(events)).await.ok()?;
+            never = watching => match never {},
+            ended = self.send(&guest, &mut writer, pongs, updates) => ended,
+        }
     }
-}
 
-/// Turns the items of a subscription into messages.
-struct Writer {
-    subscription: RawSubscription,
-    max_size: usize,
-    /// The last ones that the guest has got.
-    publisher: Option<MailboxId>,
-    header: Option<Arc<Envelope>>,
-    unsent: VecDeque<Event>,
-}
-
-impl Writer {
-    fn poll_events(&mut self, context: &mut Context<'_>) -> Poll<Option<Vec<Event>>> {
-        let mut events = Vec::new();
-        let mut size = 0;
+    /// Keeps few bytes on their way, because they cannot be replaced, and delay the other subscriptions of the guest.
+    async fn send(
+        &self,
+        guest: &NodeId,
+        writer: &mut Writer,
+        mut pongs: Pongs,
+        updates: &mut StreamSender<Update>,
+    ) -> Option<()> {
+        let mut window = Window::on(Path::new(Duration::ZERO));
+        let has_window = pongs.is_some();
         loop {
-            if self.unsent.is_empty() {
-                match self.subscription.poll_item(context) {
-                    Poll::Ready(Some(item)) => self.push(item),
-                    Poll::Ready(None) => return Poll::Ready(None),
-                    Poll::Pending if events.is_empty() => return Poll::Pending,
-                    Poll::Pending => break,
+            let has_room = window.has_room() || self.drain.has_begun();
+            let limit = if has_window { window.page_size() } else { BATCH_SIZE };
+            let events = tokio::select! {
+                biased;
+                pong = async { pongs.as_mut()?.next().await }, if has_window => {
+                    pong?.ok()?;
+                    window.on_pong(Instant::now(), round_trip(&self.gate.upgrade()?, guest)).ok()?;
+                    continue;
                 }
+                events = poll_fn(|context| writer.poll_events(context, limit)), if has_room => events?,
+                () = self.drain.passed(QUIET_TIME) => if has_room { return None } else { continue },
+            };
+            let needs_ping = has_window && window.on_page(events.iter().map(Event::size).sum(), Instant::now());
+            updates.send(Update::Events(events)).await.ok()?;
+            if needs_ping {
+                updates.send(Update::Ping).await.ok()?;
             }
-            size += self.unsent[0].size();
-            if size > BATCH_SIZE.min(self.max_size) && !events.is_empty() {
-                break;
-            }
-            events.extend(self.unsent.pop_front());
         }
-        Poll::Ready(Some(events))
-    }
-
-    fn push(&mut self, Item { publisher, content }: Item) {
-        if self.publisher.as_ref() != Some(&publisher) {
-            self.publisher = Some(publisher.clone());
-            self.unsent.push_back(Event::Publisher(publisher));
-        }
-        let event = match content {
-            Content::Value { key, header, body } => {
-                if self.header.as_ref() != Some(&header) {
-                    self.unsent.push_back(Event::Header(header.to_bytes()));
-                    self.header = Some(header);
-                }
-                let mut publication = Publication { key, body: Some(body) };
-                if publication.size() > self.max_size {
-                    // The guest must not keep the earlier value.
-                    self.unsent.push_back(Event::Overrun);
-                    publication.body = None;
-                }
-                Event::Published(publication)
-            }
-            Content::Removed { key } => Event::Published(Publication { key, body: None }),
-            Content::Overrun | Content::Reconnected => Event::Overrun,
-            Content::Lost => Event::Lost,
-            Content::Interrupted => Event::Interrupted,
-            Content::Current => Event::Current,
-            Content::Reset => Event::Reset,
-            Content::Ended => Event::Ended,
-        };
-        self.unsent.push_back(event);
     }
 }

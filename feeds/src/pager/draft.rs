@@ -3,6 +3,8 @@
 use distribute::Bytes;
 use distribute::message::Envelope;
 
+use super::late_removals::LateRemovals;
+use crate::key::matches;
 use crate::log::{Access, Found, size_of_entry};
 use crate::protocol::{Cursor, Encoded, PAGE_LEN, Record, RecordWriter, Sweep};
 
@@ -30,6 +32,9 @@ pub(super) struct Draft {
     pub(super) records: RecordWriter,
     pub(super) len: usize,
     pub(super) is_sweep: bool,
+    pub(super) lacks_keys: bool,
+    /// Size of a first value that exceeds the page. It does not count, or small values would wait for several large ones.
+    oversize: usize,
     /// End of a hole that is not written yet.
     hole: Option<u64>,
     /// Number of the visited publications, and their memory in bytes.
@@ -56,11 +61,13 @@ pub(super) struct Drafter {
     pub(super) page_size: usize,
     /// Whether the call has had a map. Only then does the subscriber need, and understand, [`Record::Replaced`].
     pub(super) marks_replaced: bool,
+    /// `None` if the subscriber does not understand them.
+    pub(super) late_removals: Option<LateRemovals>,
 }
 
 impl Drafter {
     pub(super) fn new(page_size: usize, untype: Option<Untype>) -> Self {
-        Self { headers: Headers { sent: Vec::new(), untype }, page_size, marks_replaced: false }
+        Self { headers: Headers { sent: Vec::new(), untype }, page_size, marks_replaced: false, late_removals: None }
     }
 
     fn is_full(&self, len: usize, size_with_next: usize) -> bool {
@@ -80,7 +87,8 @@ impl Drafter {
         let mut batch = log.get().read(cursor, pattern)?;
         for reads in 1.. {
             draft.newest = batch.newest;
-            let pass = |found: &Found| self.pass(&mut draft, found, !found.record.is_hole() && accepts(found), log);
+            // The subscriber compares the pattern of a hole with its own ones.
+            let pass = |found: &Found| self.pass(&mut draft, found, found.record.is_hole() || accepts(found), log);
             if !batch.records.iter().all(pass) {
                 break;
             }
@@ -98,12 +106,10 @@ impl Drafter {
     /// Moves the cursor over a record, and writes it if it matches. Returns false if the page is full.
     fn pass(&mut self, draft: &mut Draft, found: &Found, is_match: bool, log: &impl Access) -> bool {
         let Found { number, ref record, is_replaced } = *found;
-        if is_match && self.is_full(draft.len, draft.records.bytes.len() + record.len()) {
+        if is_match && self.is_full(draft.len, draft.records.bytes.len() - draft.oversize + record.len()) {
             return false;
         }
-        if record.is_hole() {
-            draft.hole = Some(number);
-        } else if number > draft.cursor.complete_after() + 1 {
+        if number > draft.cursor.complete_after() + 1 {
             draft.hole = Some(number - 1);
         }
         if is_match {
@@ -112,6 +118,9 @@ impl Drafter {
                 draft.records.push(number, &Record::Replaced.encode());
             }
             self.headers.write(number, record, &mut draft.records, log);
+            if draft.len == 0 && record.len() > self.page_size && self.headers.untype.is_none() {
+                draft.oversize = record.len();
+            }
             draft.len += 1;
         }
         draft.cursor.after = number;
@@ -144,7 +153,13 @@ impl Drafter {
             for changed in changes {
                 let found = Found { number: changed.number, record: changed.record, is_replaced: false };
                 let is_unseen = found.record.is_removal() && changed.first > seen.max(cursor.after);
-                if is_unseen && unseen_removals == MAX_UNSEEN_REMOVALS || !accepts(&found) {
+                if !accepts(&found) {
+                    continue;
+                }
+                if is_unseen && unseen_removals == MAX_UNSEEN_REMOVALS {
+                    if let Some(late) = &mut self.late_removals {
+                        late.push(found.record);
+                    }
                     continue;
                 }
                 size += found.record.len();
@@ -162,6 +177,10 @@ impl Drafter {
         }
         draft.len = taken.len();
         draft.newest = log.get().newest();
+        if next.is_none() && until < draft.newest {
+            let overdue = log.get().overdue_after(until);
+            draft.lacks_keys = overdue.iter().any(|record| matches(pattern, record.key()));
+        }
         draft.cursor = match next {
             Some(slot) => Cursor { sweep: Some(Sweep { until, slot }), ..cursor },
             None => Cursor::after(until.max(cursor.after)),

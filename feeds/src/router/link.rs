@@ -11,7 +11,7 @@ use std::time::Duration;
 use distribute::MailboxId;
 
 use super::page::{CheckedPage, Numbered};
-use crate::key::matches;
+use crate::key::{matches, overlaps};
 use crate::protocol::{
     Cursor, EarlyPage, Hello, OwnPage, PAGE_SIZE, Page, Position, Progress, Request, SubscriptionId, Then, Violation,
 };
@@ -35,6 +35,8 @@ pub(crate) struct Link {
     /// Highest number that any page has passed, and the same when the publisher was last lost.
     pub(super) received: u64,
     received_before: u64,
+    /// Highest number that the publisher has stated.
+    newest: u64,
     /// The last hello, with the time of its arrival. A publisher of 0.1.3 sends none.
     hello: Option<(Hello, Duration)>,
     /// Whether a subscription has stopped waiting since the last hello. It needs a new one to find its start.
@@ -105,7 +107,15 @@ enum Told {
     Overrun,
     /// It has caught up, and may have got publications since.
     Current,
+    /// It is a map that has finished a sweep, but new keys come faster than its path.
+    Incomplete,
     Interrupted,
+}
+
+/// Converts between the id of a subscription and that of its *probe*: a read that only asks for the newest number. The
+/// publisher would end the call of all subscriptions at an invalid cursor of one guest.
+fn probe_of(id: SubscriptionId) -> SubscriptionId {
+    SubscriptionId(!id.0)
 }
 
 /// The next work for the task that sends the requests.
@@ -118,10 +128,14 @@ pub(crate) enum Next {
 
 impl Link {
     pub(super) fn new(publisher: MailboxId, received: u64, queues: &Queues) -> Self {
-        let place = Place { mode: Mode::Late, told: Told::Nothing, is_map: false };
+        let place_of = |queue: &Queue| {
+            let known = queue.resumption.as_ref().and_then(|it| it.known.get(&publisher));
+            let told = if known.is_some_and(|known| known.is_open) { Told::Interrupted } else { Told::Nothing };
+            Place { mode: Mode::Late, told, is_map: false }
+        };
         Self {
+            places: queues.by_id.iter().map(|(id, queue)| (*id, place_of(queue))).collect(),
             publisher,
-            places: queues.by_id.keys().map(|id| (*id, place)).collect(),
             detached: BTreeSet::new(),
             shared: 0,
             has_stragglers: true,
@@ -129,6 +143,7 @@ impl Link {
             is_listed: true,
             received,
             received_before: received,
+            newest: 0,
             hello: None,
             is_unresponsive: false,
             call: None,
@@ -145,19 +160,50 @@ impl Link {
 
     /// Adds a subscription. Returns whether it waits for its first page.
     pub(super) fn add(&mut self, id: SubscriptionId, queues: &mut Queues) -> bool {
-        let is_dead = self.is_interrupted && !self.is_listed;
-        let told = if is_dead { Told::NothingOfDead } else { Told::Behind };
-        let kind = queues.get(id).kind;
+        let queue = queues.get(id);
+        let kind = queue.kind;
+        // A map starts again with the latest values.
+        let resumption = queue.resumption.as_mut().filter(|_| kind != Kind::Map);
+        let known = resumption.map(|it| *it.known.entry(self.publisher.clone()).or_default());
+        let told = match known {
+            Some(known) if known.is_open => Told::Interrupted,
+            _ if self.is_interrupted && !self.is_listed && kind != Kind::Map => Told::NothingOfDead,
+            _ => Told::Behind,
+        };
         self.places.insert(id, Place { mode: Mode::Late, told, is_map: self.serves_as_map(kind) });
-        if !self.is_interrupted {
+        if !self.is_interrupted && known.is_none() {
             self.detach(id, if kind == Kind::Replay { Position::History } else { Position::Latest }, queues);
-            return true;
+        } else if self.call.is_some() {
+            self.start_late(id, queues);
         }
-        if self.call.is_some() {
-            self.detach(id, self.late_position(queues.get(id)), queues);
+        if self.is_interrupted {
+            self.tell_interrupted(id, queues);
         }
-        self.tell_interrupted(id, queues);
-        false
+        !self.is_interrupted
+    }
+
+    fn start_late(&mut self, id: SubscriptionId, queues: &mut Queues) {
+        let queue = queues.get(id);
+        let cursor = queue.known(&self.publisher).and_then(|known| known.cursor);
+        if cursor.is_some_and(|cursor| cursor.complete_after() > self.newest) {
+            let pattern = queue.pattern.clone();
+            self.request(
+                Request::Read { id: probe_of(id), pattern, from: Position::Latest, room: 0, is_map: false },
+                queues,
+            );
+        } else {
+            self.detach(id, self.late_position(queue), queues);
+        }
+    }
+
+    /// Returns whether the subscription has had a probe.
+    fn end_probe(&mut self, id: SubscriptionId, queues: &mut Queues) -> bool {
+        let known = queues.by_id.get_mut(&id).and_then(|queue| queue.known(&self.publisher));
+        let Some(cursor) = known.and_then(|known| known.cursor.as_mut()) else { return false };
+        cursor.after = cursor.after.min(self.newest);
+        cursor.snapshot = cursor.snapshot.min(self.newest);
+        self.request(Request::Detach { id: probe_of(id) }, queues);
+        true
     }
 
     fn serves_as_map(&self, kind: Kind) -> bool {
@@ -166,15 +212,29 @@ impl Link {
 
     /// Returns the position of a subscription that has started without the publisher.
     fn late_position(&self, queue: &Queue) -> Position {
-        let after = self.received_before;
+        let known = queue.resumption.as_ref().and_then(|it| it.known.get(&self.publisher));
+        if let Some(cursor) = known.and_then(|known| known.cursor) {
+            return Position::At(cursor);
+        }
+        // A guest that resumes has not received the earlier pages of this node.
+        let after = if known.is_some() { 0 } else { self.received_before };
+        let time_elsewhere = queue.resumption.as_ref().map_or(Duration::ZERO, |it| it.age);
         // The hello was on its way for a while, so this age is never too high.
-        let age = self.hello.and_then(|(hello, arrival)| hello.age.saturating_add(queue.began).checked_sub(arrival));
+        let age = self.hello.and_then(|(hello, arrival)| {
+            hello.age.saturating_add(queue.began).checked_sub(arrival)?.checked_sub(time_elsewhere)
+        });
         match (queue.kind, age) {
             (Kind::Replay, _) => FROM_START,
             (Kind::Map, _) if self.hello.is_none() => Position::Latest,
             (_, Some(age)) if !age.is_zero() => Position::Since { age, after },
             _ => Position::At(Cursor::with_snapshot(after)),
         }
+    }
+
+    /// Returns whether the next hello fixes the first event of a subscription that may be younger than the publisher.
+    pub(crate) fn needs_age(&self, hello: Hello, asked: Duration, queues: &Queues) -> bool {
+        let mut late = self.places.iter().filter(|(_, it)| it.mode == Mode::Late).map(|(id, _)| &queues.by_id[id]);
+        late.any(|queue| queue.kind == Kind::Live && hello.age.saturating_add(queue.began) > asked)
     }
 
     pub(super) fn is_awaited_by(&self, id: SubscriptionId) -> bool {
@@ -202,6 +262,7 @@ impl Link {
 
     pub(super) fn remove(&mut self, id: SubscriptionId, queues: &mut Queues) {
         self.set_mode(id, Mode::Late, queues);
+        self.end_probe(id, queues);
         self.places.remove(&id);
         self.request(Request::Detach { id }, queues);
     }
@@ -211,6 +272,11 @@ impl Link {
         let old = std::mem::replace(&mut self.place(id).mode, mode);
         queues.get(id).promised += mode.promised();
         queues.get(id).promised -= old.promised();
+        if let Mode::Attached { .. } | Mode::Detached { from: Position::At(_), .. } = mode
+            && let Some(resumption) = &mut queues.get(id).resumption
+        {
+            resumption.forget(&self.publisher);
+        }
         if let Mode::Detached { from, .. } = old {
             if let Some(after) = passed_at(from) {
                 self.detached.remove(&(after, id));
@@ -287,6 +353,7 @@ impl Link {
     pub(crate) fn on_call_started(&mut self, hello: Option<Hello>, now: Duration, queues: &mut Queues) {
         self.call = Some(Call::default());
         self.hello = hello.map(|hello| (hello, now));
+        self.newest = hello.map_or(self.newest, |hello| hello.newest);
         self.is_unresponsive = false;
         self.has_stragglers = true;
         for id in self.ids() {
@@ -295,7 +362,7 @@ impl Link {
             let mode = match self.place(id).mode {
                 Mode::Late => match self.late_position(queues.get(id)) {
                     FROM_START if self.shared == 0 => Mode::Attached { after: 0 },
-                    from => Mode::Detached { from, read: None },
+                    _ => Mode::Late,
                 },
                 Mode::Detached { from, .. } => Mode::Detached { from, read: None },
                 attached @ Mode::Attached { .. } => attached,
@@ -306,7 +373,12 @@ impl Link {
             }
         }
         self.request(Request::Start { after: self.shared }, queues);
-        self.ids().into_iter().for_each(|id| self.read_if_detached(id, queues));
+        for id in self.ids() {
+            match self.place(id).mode {
+                Mode::Late => self.start_late(id, queues),
+                _ => self.read_if_detached(id, queues),
+            }
+        }
     }
 
     /// Returns whether this starts an interruption.
@@ -335,12 +407,21 @@ impl Link {
         queues: &mut Queues,
     ) -> Result<(), Violation> {
         self.is_interrupted = false;
-        self.received = self.received.max(page.shared).max(items.last().map_or(0, |last| last.number));
+        self.received = self.received.max(page.shared).max(items.last().map_or(0, |last| last.item.number));
+        self.newest = self.newest.max(page.newest);
         match (page.own, &page.early) {
-            (Some(own), _) => self.on_own_page(own, &page, items, queues)?,
+            (Some(own), _) if self.end_probe(probe_of(own.id), queues) => self.start_late(probe_of(own.id), queues),
+            (Some(own), _) => {
+                for &id in page.also_for.iter().chain([&own.id]) {
+                    self.on_own_page(OwnPage { id, ..own }, &page, &items, queues)?;
+                }
+            }
             (None, Some(early)) => self.on_early_page(early, &page, &items, queues),
             (None, None) if page.is_reset => self.detach_all(queues),
             (None, None) => self.on_shared_items(items, queues),
+        }
+        for key in &page.late_removals {
+            self.on_late_removal(key, queues);
         }
         self.shared = self.shared.max(page.shared);
         if page.own.is_none() && page.shared == page.newest && std::mem::take(&mut self.has_stragglers) {
@@ -363,11 +444,11 @@ impl Link {
         &mut self,
         own: OwnPage,
         page: &Page,
-        items: Vec<Numbered>,
+        items: &[Numbered],
         queues: &mut Queues,
     ) -> Result<(), Violation> {
-        let OwnPage { id, next, then } = own;
-        let Some(&Place { mode: Mode::Detached { read: Some(room), .. }, .. }) = self.places.get(&id) else {
+        let OwnPage { id, mut next, then } = own;
+        let Some(&Place { mode: Mode::Detached { from, read: Some(room) }, .. }) = self.places.get(&id) else {
             return Ok(());
         };
         // The publisher counts at least this size.
@@ -379,13 +460,25 @@ impl Link {
             self.tell(id, Content::Overrun, queues);
             self.tell(id, Content::Reset, queues);
         }
+        // A shared sweep starts at the map that is furthest behind.
+        let passed = passed_at(from).filter(|_| page.is_sweep).unwrap_or(0);
+        next.after = next.after.max(passed);
+        if let Position::At(cursor) = from
+            && cursor.after < cursor.snapshot
+            && !items.is_empty()
+        {
+            self.tell_position(id, cursor, queues);
+        }
         for Numbered { item, .. } in items {
-            if concerns(&item, &queues.get(id).pattern) {
-                self.push(id, item, queues);
+            if item.number > passed && concerns(item, &queues.get(id).pattern) {
+                self.push(id, item.clone(), queues);
             }
         }
+        if then != Then::NextPage || !matches!(from, Position::At(_)) {
+            self.tell_position(id, next, queues);
+        }
         if self.is_current_at(next, page) {
-            self.tell(id, Content::Current, queues);
+            self.on_caught_up(id, page, queues);
         }
         match then {
             Then::NextPage => self.set_mode(id, Mode::Detached { from: Position::At(next), read }, queues),
@@ -405,13 +498,38 @@ impl Link {
             if self.place(id).is_map != page.is_sweep || !self.stays_attached(id, passed, queues) {
                 continue;
             }
-            for new in items.iter().filter(|it| it.number > passed && concerns(&it.item, &early.pattern)) {
+            for new in items.iter().filter(|it| it.item.number > passed && concerns(&it.item, &early.pattern)) {
                 self.push(id, new.item.clone(), queues);
             }
             self.place(id).mode = Mode::Attached { after: passed.max(early.next.after) };
             if self.is_current_at(early.next, page) {
-                self.tell(id, Content::Current, queues);
+                self.on_caught_up(id, page, queues);
             }
+        }
+    }
+
+    fn on_late_removal(&mut self, key: &str, queues: &mut Queues) {
+        let mut ids = Vec::new();
+        queues.find(key, &mut ids);
+        for id in ids {
+            if self.place(id).is_map && !queues.get(id).is_full() {
+                self.tell(id, Content::Removed { key: key.to_owned() }, queues);
+            }
+        }
+    }
+
+    /// An overrun marks a map as incomplete until it is current again. The first one does so before a new map is returned.
+    fn on_caught_up(&mut self, id: SubscriptionId, page: &Page, queues: &mut Queues) {
+        if !page.lacks_keys {
+            return self.tell(id, Content::Current, queues);
+        }
+        let contents = match std::mem::replace(&mut self.place(id).told, Told::Incomplete) {
+            Told::Incomplete => &[][..],
+            Told::Current => &[Content::Overrun],
+            _ => &[Content::Overrun, Content::Current, Content::Overrun],
+        };
+        for content in contents {
+            queues.push(id, Item::unnumbered(&self.publisher, content.clone()));
         }
     }
 
@@ -450,12 +568,16 @@ impl Link {
     fn on_shared_items(&mut self, items: Vec<Numbered>, queues: &mut Queues) {
         let mut hole = None;
         let mut ids = Vec::new();
-        for Numbered { number, item, is_replaced } in items {
-            let Some(key) = item.key() else {
-                hole = Some((number, item));
-                continue;
-            };
-            queues.find(key, &mut ids);
+        for Numbered { item, is_replaced } in items {
+            let number = item.number;
+            match &item.content {
+                Content::Value { key, .. } | Content::Removed { key } => queues.find(key, &mut ids),
+                Content::Discarded { pattern } => {
+                    self.has_stragglers = true;
+                    queues.find_overlapping(pattern, &mut ids);
+                }
+                _ => hole = Some((number, item.clone())),
+            }
             for id in ids.drain(..) {
                 if is_replaced && self.place(id).is_map {
                     continue;
@@ -503,6 +625,9 @@ impl Link {
                 }
             };
             self.set_mode(id, Mode::Late, queues);
+            if let Some(known) = queues.get(id).known(&self.publisher) {
+                known.end();
+            }
             if told == Told::NothingOfDead && self.is_interrupted {
                 continue;
             }
@@ -519,7 +644,14 @@ impl Link {
     }
 
     fn tell(&mut self, id: SubscriptionId, content: Content, queues: &mut Queues) {
-        self.push(id, Arc::new(Item { publisher: self.publisher.clone(), content }), queues);
+        self.push(id, Item::unnumbered(&self.publisher, content), queues);
+    }
+
+    fn tell_position(&self, id: SubscriptionId, cursor: Cursor, queues: &mut Queues) {
+        let queue = queues.get(id);
+        if queue.is_for_guest && queue.kind != Kind::Map {
+            queues.push(id, Item::unnumbered(&self.publisher, Content::Position(cursor)));
+        }
     }
 
     /// Adds an item to a buffer, unless it only repeats the state of the publisher.
@@ -527,14 +659,15 @@ impl Link {
         let Place { told, is_map, .. } = self.place(id);
         *told = match (&item.content, *told) {
             // A map needs no publication that has left the history.
-            (Content::Overrun, _) if *is_map => return,
+            (Content::Overrun | Content::Discarded { .. }, _) if *is_map => return,
             (Content::Reset, _) => Told::Behind,
-            (Content::Overrun, Told::Overrun)
+            (Content::Overrun | Content::Discarded { .. }, Told::Overrun)
             | (Content::Current, Told::Current)
             | (Content::Interrupted, Told::Interrupted) => return,
-            (Content::Overrun, _) => Told::Overrun,
+            (Content::Overrun | Content::Discarded { .. }, _) => Told::Overrun,
             (Content::Interrupted, _) => Told::Interrupted,
             (Content::Current, _) | (_, Told::Current) => Told::Current,
+            (_, Told::Incomplete) => Told::Incomplete,
             _ => Told::Behind,
         };
         queues.push(id, item);
@@ -542,5 +675,8 @@ impl Link {
 }
 
 fn concerns(item: &Item, pattern: &str) -> bool {
-    item.key().is_none_or(|key| matches(pattern.as_bytes(), key.as_bytes()))
+    match &item.content {
+        Content::Discarded { pattern: discarded } => overlaps(pattern.as_bytes(), discarded.as_bytes()),
+        _ => item.key().is_none_or(|key| matches(pattern.as_bytes(), key.as_bytes())),
+    }
 }

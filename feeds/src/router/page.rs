@@ -5,8 +5,9 @@ use std::sync::Arc;
 use distribute::message::Envelope;
 use distribute::{Bytes, MailboxId};
 
-use crate::key::check_key;
-use crate::protocol::{MAX_HEADERS, MAX_PAGE_SIZE, Page, Record, Response, Violation, read_records};
+use crate::key::{check_key, check_pattern};
+use crate::pager::MAX_READS;
+use crate::protocol::{LATE_REMOVALS_LEN, MAX_HEADERS, MAX_PAGE_SIZE, Page, Record, Response, Violation, read_records};
 use crate::queue::{Content, Item};
 
 /// A page whose items have increasing numbers up to its end. A hole is an item with [`Content::Overrun`].
@@ -16,7 +17,6 @@ pub(crate) struct CheckedPage {
 }
 
 pub(crate) struct Numbered {
-    pub(super) number: u64,
     pub(super) item: Arc<Item>,
     pub(super) is_replaced: bool,
 }
@@ -41,6 +41,10 @@ impl PageReader {
             self.parts.extend_from_slice(records);
         }
         let Response::Page(page) = response else { return Ok(None) };
+        if page.also_for.len() >= MAX_READS || page.late_removals.len() > LATE_REMOVALS_LEN {
+            return Err(Violation);
+        }
+        page.late_removals.iter().try_for_each(|key| check_key(key)).map_err(|_| Violation)?;
         let parts = std::mem::take(&mut self.parts);
         let end = match (&page.own, &page.early) {
             _ if page.is_sweep => page.newest,
@@ -70,6 +74,7 @@ impl PageReader {
                 }
                 _ if number <= last || number > end => return Err(Violation),
                 Record::Hole => Content::Overrun,
+                Record::Discarded { pattern } => Content::Discarded { pattern: checked_pattern(pattern)? },
                 Record::Removed { key } => Content::Removed { key: checked_key(key)? },
                 Record::Value { key, header, body } => {
                     let header = self.headers.get(usize::from(header)).ok_or(Violation)?.clone();
@@ -77,8 +82,8 @@ impl PageReader {
                 }
             };
             last = number;
-            let item = Arc::new(Item { publisher: self.publisher.clone(), content });
-            items.push(Numbered { number, item, is_replaced: number == replaced });
+            let item = Arc::new(Item { publisher: self.publisher.clone(), number, content });
+            items.push(Numbered { item, is_replaced: number == replaced });
         }
         Ok(items)
     }
@@ -97,4 +102,10 @@ fn checked_key(bytes: &[u8]) -> Result<String, Violation> {
     let key = str::from_utf8(bytes).map_err(|_| Violation)?;
     check_key(key).map_err(|_| Violation)?;
     Ok(key.to_owned())
+}
+
+fn checked_pattern(bytes: &[u8]) -> Result<String, Violation> {
+    let pattern = str::from_utf8(bytes).map_err(|_| Violation)?;
+    check_pattern(pattern).map_err(|_| Violation)?;
+    Ok(pattern.to_owned())
 }

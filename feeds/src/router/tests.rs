@@ -19,6 +19,7 @@ use crate::log::{Access, Log, Settings};
 use crate::pager::Pager;
 use crate::protocol::{Cursor, Hello, PAGE_LEN, PAGE_SIZE, Page, Position, Request, Response, Sweep, Then, Violation};
 use crate::queue::Content;
+use crate::resumption::Known;
 use crate::{Change, Gap};
 
 struct Source {
@@ -31,7 +32,13 @@ struct Source {
 
 impl Source {
     fn new(history_size: usize, keeps_latest: bool) -> Self {
-        let settings = Settings { history_size, max_latest_size: usize::MAX, keeps_latest, shows_values: false };
+        let settings = Settings {
+            history_size,
+            max_latest_size: usize::MAX,
+            keeps_latest,
+            shows_values: false,
+            is_for_guests: false,
+        };
         let truth = Truth { keeps_latest, keeps_all: history_size == usize::MAX, ..Truth::default() };
         Self { log: Log::new(settings).into(), truth: truth.into(), meddler: None.into(), settings }
     }
@@ -101,7 +108,7 @@ impl Pair {
     }
 
     fn subscribe(&mut self, pattern: &'static str, kind: Kind) -> SubscriptionId {
-        let (id, awaited) = self.router.subscribe(pattern.to_owned(), kind, false, self.source.age());
+        let (id, awaited) = self.router.subscribe(pattern.to_owned(), kind, false, None, self.source.age());
         let truth = self.source.truth.borrow();
         let owed_after = match kind {
             Kind::Replay if awaited.is_empty() || truth.keeps_all => 0,
@@ -124,6 +131,7 @@ impl Pair {
 
     fn start_call(&mut self) {
         self.pager = Pager::new(self.source.settings.history_size, None);
+        self.pager.share_sweeps();
         self.reader = PageReader::new(publisher());
         self.pages.clear();
         self.requests.clear();
@@ -176,7 +184,9 @@ impl Pair {
         let mut batch = VecDeque::new();
         self.router.take(id, &mut batch);
         let convert = |item: Arc<Item>| match item.content.clone() {
-            Content::Reconnected => unreachable!("only guests reconnect"),
+            Content::Reconnected | Content::Discarded { .. } | Content::Position(_) => {
+                unreachable!("there are no guests")
+            }
             Content::Value { key, body, .. } => {
                 Change::Value { key, value: usize::from_le_bytes(*body.first_chunk().unwrap()) }
             }
@@ -187,7 +197,9 @@ impl Pair {
             Content::Current => Change::Current,
             Content::Reset | Content::Ended => Change::Cleared,
         };
-        let changes: Vec<_> = batch.into_iter().map(convert).collect();
+        let mut changes: Vec<_> = batch.into_iter().map(convert).collect();
+        // For a map, an overrun only means that it is incomplete for now.
+        changes.retain(|change| !self.views[&id].is_map || *change != Change::Gap(Gap::Overrun));
         changes
             .iter()
             .for_each(|change| self.views.get_mut(&id).unwrap().check(change.clone(), &self.source.truth.borrow()));
@@ -239,6 +251,7 @@ fn random_orders_keep_the_guarantees() {
                 (7, _) if seed % 5 == 0 => pair.pager.stop_filtering(),
                 (8, _) => (0..rng.usize(..30)).for_each(|_| pair.source.publish_random(rng)),
                 (9..=20, _) => pair.source.publish_random(rng),
+                (26..=27, _) if seed % 2 == 0 => _ = pair.subscribe("**", Kind::Map),
                 (21..=25, Some(id)) => _ = pair.read(id),
                 _ => _ = pair.step(rng.usize(..5)),
             }
@@ -399,5 +412,25 @@ fn early_pages_start_after_a_backlog_of_250_ms() {
             pair.pager.early_page(Duration::from_millis(millis), &pair.source).is_some()
         });
         assert_eq!(pages, [false, false, is_early]);
+    }
+}
+
+/// The node has not learned of the three publications, because they match none of its patterns.
+#[test]
+fn cursor_of_a_guest_never_ends_the_call() {
+    for (after, expected) in [(0, &[1, 2, 3, 4][..]), (2, &[3, 4]), (3, &[4]), (4, &[4]), (u64::MAX, &[4])] {
+        let mut pair = Pair::new(Source::new(usize::MAX, false));
+        pair.settle();
+        (0..3).for_each(|_| pair.source.publish("b", Some(0)));
+        pair.settle();
+        let known = Known { cursor: Some(Cursor { after, snapshot: after, sweep: None }), is_open: true };
+        let resumption = Box::new(Resumption { age: Duration::MAX, known: [(publisher(), known)].into() });
+        let (id, _) = pair.router.subscribe("b".to_owned(), Kind::Live, true, Some(resumption), pair.source.age());
+        pair.run_call();
+        pair.source.publish("b", Some(0));
+        pair.run_call();
+        let mut batch = VecDeque::new();
+        pair.router.take(id, &mut batch);
+        assert_eq!(Vec::from_iter(batch.iter().filter(|it| it.key().is_some()).map(|it| it.number)), expected);
     }
 }

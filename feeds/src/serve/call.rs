@@ -1,7 +1,9 @@
 //! The handler that sends the pages of one publisher to one node.
 
+use std::collections::BTreeMap;
 use std::error::Error;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use distribute::__companion::round_trip;
@@ -9,13 +11,13 @@ use distribute::rpc::{RequestStream, StreamSender};
 use distribute::{CallContext, Node, NodeId};
 use tokio::sync::oneshot;
 use tokio::task::yield_now;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
-use crate::pager::Pager;
-use crate::protocol::{Hello, Open, Page, Request, Response};
+use crate::pager::{MAX_READS, Pager};
+use crate::protocol::{Hello, Open, Page, Request, Response, Then};
 use crate::source::Source;
-use crate::window::Window;
-use crate::{TARGET, key};
+use crate::window::{Path, Window};
+use crate::{TARGET, key, lock};
 
 /// Maximum memory of the patterns of one call, and of all calls to a node, in bytes.
 const MAX_PATTERNS_PER_CALL: usize = 16 << 20;
@@ -27,6 +29,9 @@ const PAGE_OVERHEAD: u64 = 128;
 /// The usual size of the same, in bytes.
 const USUAL_OVERHEAD: usize = 32;
 
+/// Maximum size of [`Page::also_for`] or [`Page::late_removals`], in bytes.
+const PARTY_SIZE: usize = 9 * MAX_READS;
+
 /// Time in which a call may send its last pages.
 const LAST_PAGES: Duration = Duration::from_millis(100);
 
@@ -37,6 +42,23 @@ pub(super) enum Version {
     /// The subscriber has version 0.1.3.
     Old,
     Current,
+}
+
+/// The paths to the nodes that have a call.
+#[derive(Default)]
+struct Paths(Mutex<BTreeMap<NodeId, Weak<Mutex<Path>>>>);
+
+impl Paths {
+    fn window_to(&self, node: &Node, caller: &NodeId) -> Window {
+        let mut paths = lock(&self.0);
+        if let Some(path) = paths.get(caller).and_then(Weak::upgrade) {
+            return Window::on(path);
+        }
+        paths.retain(|_, path| path.strong_count() > 0);
+        let path = Path::new(round_trip(node, caller));
+        paths.insert(caller.clone(), Arc::downgrade(&path));
+        Window::on(path)
+    }
 }
 
 struct Call<'a> {
@@ -71,19 +93,24 @@ pub(super) async fn serve(
     }
     let caller = CallContext::current().expect("this is a handler").caller().clone();
     let max_part = open.max_message_size.saturating_sub(PAGE_OVERHEAD + key::MAX_LEN as u64).max(PAGE_OVERHEAD);
+    let window = (version == Version::Current).then(|| node.extension(Paths::default).window_to(node, &caller));
     let mut call = Call {
         node,
         source,
         caller,
         is_awaited: !open.is_untyped,
         pager: Pager::new(source.settings.history_size, open.is_untyped.then_some(source.untype)),
-        window: (version == Version::Current).then(Window::new),
+        window,
         responses: &mut responses,
         max_part: usize::try_from(max_part).unwrap_or(usize::MAX),
         all_patterns,
         own_patterns: 0,
         progress: 0,
     };
+    if open.shares_sweeps && call.max_part >= 2 * PARTY_SIZE {
+        call.max_part -= PARTY_SIZE;
+        call.pager.share_sweeps();
+    }
     let replaced = call.register();
     let mut has_ended = source.has_ended.subscribe();
     let overdue = async {
@@ -119,8 +146,7 @@ impl Call<'_> {
     /// Sends own pages and the other pages in turn.
     async fn run(&mut self, mut requests: RequestStream<Request>) -> Outcome {
         let source = self.source;
-        if let Some(window) = &self.window {
-            self.pager.set_page_size(window.page_size());
+        if self.window.is_some() {
             let keeps_latest = source.settings.keeps_latest;
             let hello = Hello { age: source.started.elapsed(), newest: source.newest(), keeps_latest };
             self.responses.send(Response::Hello(hello)).await?;
@@ -128,6 +154,9 @@ impl Call<'_> {
         // Set if another page has filled the window.
         let mut is_own_turn = false;
         loop {
+            if let Some(window) = &self.window {
+                self.pager.set_page_size(window.page_size());
+            }
             let changed = source.changed.notified();
             let has_ended = *source.has_ended.borrow();
             if (has_ended || self.has_room() && !is_own_turn)
@@ -141,7 +170,10 @@ impl Call<'_> {
                 is_own_turn = self.pager.has_reads() && !self.has_room();
             }
             self.report_progress();
-            let has_more = is_own_turn || self.pager.has_reads() || self.pager.is_before(source.newest());
+            let has_more = is_own_turn
+                || self.pager.has_reads()
+                || self.pager.has_late_removals()
+                || self.pager.is_before(source.newest());
             let can_continue = has_more && (has_ended || self.has_room());
             // Requests go first, because they may cancel a read.
             tokio::select! {
@@ -153,6 +185,8 @@ impl Call<'_> {
                 () = yield_now(), if can_continue => {
                     is_own_turn = false;
                     if let Some(page) = self.pager.own_page(source) {
+                        // A page without records costs nothing, so new subscriptions do not take the turns of earlier ones.
+                        is_own_turn = page.records.is_empty() && page.own.is_some_and(|own| own.then == Then::NextPage);
                         self.send(page).await?;
                     }
                 }
@@ -180,8 +214,7 @@ impl Call<'_> {
     fn on_request(&mut self, request: Request) -> Outcome {
         match (request, &mut self.window) {
             (Request::Pong, Some(window)) => {
-                window.on_pong(self.source.started.elapsed(), round_trip(self.node, &self.caller))?;
-                self.pager.set_page_size(window.page_size());
+                window.on_pong(Instant::now(), round_trip(self.node, &self.caller))?;
             }
             (request, _) => self.pager.on_request(request, self.source)?,
         }
@@ -189,8 +222,11 @@ impl Call<'_> {
     }
 
     async fn send(&mut self, mut page: Page) -> Outcome {
-        let size = page.records.len() + USUAL_OVERHEAD;
-        let needs_ping = self.window.as_mut().is_some_and(|window| window.on_page(size, self.source.started.elapsed()));
+        let size = page.records.len()
+            + page.also_for.len()
+            + page.late_removals.iter().map(String::len).sum::<usize>()
+            + USUAL_OVERHEAD;
+        let needs_ping = self.window.as_mut().is_some_and(|window| window.on_page(size, Instant::now()));
         while page.records.len() > self.max_part {
             self.responses.send(Response::Part(page.records.split_to(self.max_part))).await?;
         }

@@ -15,6 +15,7 @@ use distribute::rpc::{RequestSender, ResponseStream};
 use tokio::sync::watch;
 use tokio::time::{Instant, Sleep, sleep, timeout};
 
+use super::start::response_timeout;
 use super::state::State;
 use crate::TARGET;
 use crate::protocol::{FOLLOW, Follow, Hello, OLD_FOLLOW, Open, Request, Response, Violation};
@@ -47,6 +48,8 @@ enum Ending {
     Publisher(Option<u64>),
     /// A subscription needs a new call.
     Restart,
+    /// The delay of the hello would let a subscription start too early.
+    LateHello,
 }
 
 type Streams = (RequestSender<Request>, ResponseStream<Response>);
@@ -66,11 +69,17 @@ impl Drop for HealthGuard<'_> {
 pub(super) async fn follow(state: Arc<State>, publisher: MailboxId, mut is_listed: watch::Receiver<bool>) {
     let mut backoff = Backoff::new(&state.node, CALLS);
     let _health = HealthGuard(&state, &publisher);
+    let mut takes_late_hello = false;
     let last = loop {
         let started = Instant::now();
-        let error = match call(&state, &publisher).await {
+        let error = match call(&state, &publisher, std::mem::take(&mut takes_late_hello)).await {
             Ok(Ending::Publisher(last)) => break last,
             Ok(Ending::Restart) => continue,
+            Ok(Ending::LateHello) => {
+                // The path may be that slow.
+                takes_late_hello = true;
+                continue;
+            }
             // A drained node has no publishers.
             Err(Failure::Call(CallError::ShuttingDown)) => break None,
             Err(Failure::Call(CallError::NotSent(SendError::Shutdown))) => return state.stop(),
@@ -117,11 +126,14 @@ async fn open(state: &State, publisher: &MailboxId, method: Follow) -> Result<St
         publisher: publisher.serial(),
         is_untyped: state.is_untyped,
         max_message_size: state.node.config().max_message_size as u64,
+        shares_sweeps: true,
     };
     state.node.call_bidi_stream(publisher.node(), method, open).start_timeout(START_TIMEOUT).await
 }
 
-async fn call(state: &State, publisher: &MailboxId) -> Result<Ending, Failure> {
+async fn call(state: &State, publisher: &MailboxId, takes_late_hello: bool) -> Result<Ending, Failure> {
+    let asked = state.now();
+    let due = asked + response_timeout(&state.node, publisher.node());
     let (requests, mut responses) = match open(state, publisher, FOLLOW).await {
         Err(CallError::NoSuchMethod(_)) => {
             let streams = open(state, publisher, OLD_FOLLOW).await?;
@@ -129,7 +141,12 @@ async fn call(state: &State, publisher: &MailboxId) -> Result<Ending, Failure> {
         }
         opened => opened?,
     };
+    let needs_age =
+        |hello| state.with_link(publisher, |link, queues| link.needs_age(hello, asked, queues)) == Some(true);
     match responses.next().await.transpose()? {
+        Some(Response::Hello(hello)) if !takes_late_hello && state.now() > due && needs_age(hello) => {
+            Ok(Ending::LateHello)
+        }
         Some(Response::Hello(hello)) => exchange(state, publisher, Some(hello), (requests, responses)).await,
         Some(_) => Err(Violation.into()),
         None => Ok(Ending::Publisher(None)),

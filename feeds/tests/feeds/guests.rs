@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use distribute::guest::Revocations;
-use distribute::{Bytes, Node};
+use distribute::{ActorContext, Bytes, Node};
 use distribute_feeds::FeedError;
 use kit::gates::{Site, credential};
 use kit::{millis, until};
@@ -13,7 +13,7 @@ use super::*;
 
 const BLOBS: Feed<Bytes> = Feed::new("blobs");
 
-async fn site(members: u8, gates: usize) -> Site {
+pub(crate) async fn site(members: u8, gates: usize) -> Site {
     let site = Site::start(members, gates).await;
     for gate in &site.gates {
         for feed in [PRICES, TICKS] {
@@ -26,17 +26,17 @@ async fn site(members: u8, gates: usize) -> Site {
     site
 }
 
-async fn till(site: &Site, name: &str) -> Node {
+pub(crate) async fn till(site: &Site, name: &str) -> Node {
     site.guest(credential(name).call("feed.prices.*").call("feed.ticks.*").call("feed.blobs.*").call("feed.closed.*"))
         .await
 }
 
 #[track_caller]
-fn assert_refused<T: std::fmt::Debug>(result: Result<T, FeedError>, cause: &str) {
+pub(crate) fn assert_refused<T: std::fmt::Debug>(result: Result<T, FeedError>, cause: &str) {
     assert!(matches!(&result, Err(FeedError::Refused(reason)) if reason.contains(cause)), "{result:?}");
 }
 
-fn map<const N: usize>(entries: [(&str, u64); N]) -> BTreeMap<String, u64> {
+pub(crate) fn map<const N: usize>(entries: [(&str, u64); N]) -> BTreeMap<String, u64> {
     entries.map(|(key, value)| (key.to_owned(), value)).into()
 }
 
@@ -113,7 +113,7 @@ async fn latest_values_end_with_the_session_and_return_with_the_guest() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn subscription_reports_a_gap_when_it_moves_and_its_map_becomes_current() {
+async fn subscription_continues_when_it_moves_and_its_map_becomes_current() {
     let site = site(3, 2).await;
     let publisher = PRICES.publisher(&site.members[0]).unwrap();
     publisher.publish("all/a", &1).unwrap();
@@ -126,17 +126,13 @@ async fn subscription_reports_a_gap_when_it_moves_and_its_map_becomes_current() 
     publisher.publish("all/b", &2).unwrap();
     until("the value is outdated", || prices.is_outdated("all/a")).await;
     until("the map is current", || prices.to_map() == map([("all/b", 2)]) && !prices.is_outdated("all/b")).await;
-    let mut gaps = Vec::new();
-    while let Err(gap) = values.next().await.unwrap() {
-        gaps.push(gap);
-    }
-    assert!(gaps.contains(&Gap::Reconnected), "{gaps:?}");
+    assert_eq!(values.next().await, Some(Ok(("all/b".to_owned(), 2))));
     guest.shutdown().await;
     assert_eq!(values.next().await, None);
 }
 
 #[tokio::test(start_paused = true)]
-async fn outages_on_a_poor_link_lose_no_publication_and_hide_no_gap() {
+async fn outages_on_a_poor_link_lose_and_repeat_no_publication() {
     let site = site(3, 2).await;
     let guest = till(&site, "a@shop").await;
     for gate in &site.gates {
@@ -148,15 +144,9 @@ async fn outages_on_a_poor_link_lose_no_publication_and_hide_no_gap() {
     let mut at_member = TICKS.subscribe(&site.members[0], "a@shop").await.unwrap().values();
     let mut at_guest = TICKS.subscribe(&guest, "all").await.unwrap().values();
     let reader = tokio::spawn(async move {
-        let mut next = Some(0);
-        let mut received = 0;
-        while next != Some(1000) {
-            let value = at_guest.next().await.unwrap().ok().map(|(_, value)| value);
-            assert!(value.is_none() || next.is_none() || value == next, "{value:?} in place of {next:?}");
-            received += u32::from(value.is_some());
-            next = value.map(|value| value + 1);
+        for number in 0..1000 {
+            assert_eq!(at_guest.next().await.unwrap().unwrap().1, number);
         }
-        received
     });
     let mut rng = fastrand::Rng::with_seed(1);
     for number in 0..1000 {
@@ -169,12 +159,9 @@ async fn outages_on_a_poor_link_lose_no_publication_and_hide_no_gap() {
         }
         sleep(secs(1)).await;
     }
-    assert!((300..1000).contains(&within(secs(60), reader).await.unwrap()));
-    let mut next = 0;
-    while next < 1000 {
-        let (_, value) = within(secs(60), at_member.next()).await.unwrap().unwrap();
-        assert!(value <= next, "{next} is lost");
-        next = next.max(value + 1);
+    within(secs(60), reader).await.unwrap();
+    for number in 0..1000 {
+        assert_eq!(within(secs(60), at_member.next()).await.unwrap().unwrap().1, number);
     }
 }
 
@@ -316,4 +303,57 @@ async fn stopping_gate_sends_its_last_values() {
         }
     };
     tokio::join!(site.members[0].shutdown(), within(secs(2), read));
+}
+
+struct Farewell {
+    publisher: distribute_feeds::Publisher<u64>,
+    delay: std::time::Duration,
+}
+
+impl distribute::Actor for Farewell {
+    type Message = ();
+
+    async fn handle(&mut self, (): (), _: &ActorContext<()>) {}
+
+    async fn stopping(&mut self, _: &ActorContext<()>) {
+        sleep(self.delay).await;
+        self.publisher.publish("all/k", &1).unwrap();
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn gate_waits_two_seconds_for_the_publications_of_stopping_actors() {
+    for (delay, arrives) in [(0, true), (1900, true), (2100, false)] {
+        let site = site(1, 1).await;
+        let member = &site.members[0];
+        let publisher = TICKS.publisher(member).unwrap();
+        let _actor = member.spawn(Farewell { publisher, delay: millis(delay) }).await.unwrap();
+        let mut values = TICKS.subscribe(&till(&site, "a@shop").await, "all/*").await.unwrap().values();
+        within(millis(delay + 500), member.shutdown()).await;
+        let last = tokio::time::timeout(secs(1), values.next()).await.ok().flatten();
+        assert_eq!(last, arrives.then(|| Ok(("all/k".to_owned(), 1))), "{delay}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn gap_of_a_guest_reaches_only_the_subscribers_of_its_keys() {
+    for allowed in [&["**"][..], &["a/**"], &["a/0", "a/1"]] {
+        let site = Site::start(2, 1).await;
+        TICKS.allow_publishing(&site.gates[0], move |_| allowed.iter().copied()).unwrap();
+        let patterns = [("a/0", true), ("*/1", true), ("**", true), ("b/**", false), ("*", false)];
+        let subscribe = |pattern| TICKS.subscribe(&site.members[0], pattern);
+        let mut live = Vec::new();
+        for (pattern, _) in patterns {
+            live.push(subscribe(pattern).await.unwrap());
+        }
+        let publisher = TICKS.history_size(1000).publisher(&till(&site, "a@shop").await).unwrap();
+        (0..100).for_each(|tick| publisher.publish(format!("a/{}", tick % 2), &tick).unwrap());
+        publisher.flush().await.unwrap();
+        for (live, (pattern, has_gap)) in live.into_iter().zip(patterns) {
+            for events in [live, subscribe(pattern).replay().await.unwrap()] {
+                let first = tokio::time::timeout(secs(1), events.values().next()).await.ok().flatten();
+                assert_eq!(first, has_gap.then_some(Err(Gap::Overrun)), "{allowed:?} {pattern}");
+            }
+        }
+    }
 }

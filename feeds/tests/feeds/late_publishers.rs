@@ -108,3 +108,41 @@ async fn map_waits_for_a_short_pause_and_for_its_only_publisher() {
         assert_eq!(tokio::join!(price, thaw).0, Some(1));
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn map_is_incomplete_while_a_publisher_is_unresponsive_interrupted_or_dead() {
+    for outage in [0, 12, 60] {
+        let world = World::new(1);
+        let nodes = world.cluster(3).await;
+        let [frozen, _other] = [2, 1].map(|at| PRICES.publisher(&nodes[at]).unwrap());
+        frozen.publish("k", &1).unwrap();
+        sleep(secs(1)).await;
+        let earlier = PRICES.latest(&nodes[0], "*").await.unwrap();
+        assert!(earlier.is_complete());
+        world.network.freeze(ip(3));
+        sleep(secs(outage)).await;
+        let map = within(millis(500), PRICES.latest(&nodes[0], "*")).await.unwrap();
+        assert!(!map.is_complete(), "{outage}");
+        world.network.thaw(ip(3));
+        kit::until("the map is complete", || map.is_complete()).await;
+        assert_eq!(map.get("k"), Some(1));
+        nodes[0].shutdown().await;
+        kit::until("the map has stopped", || !map.is_complete()).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn outage_during_the_hello_delivers_no_earlier_event() {
+    let world = World::new(1);
+    world.network.set_conditions(Conditions::default().latency(millis(10)));
+    let nodes = world.cluster(2).await;
+    let publisher = TICKS.publisher(&nodes[0]).unwrap();
+    publisher.publish("old", &1).unwrap();
+    sleep(secs(1)).await;
+    world.network.cut_one_way(ip(1), ip(2));
+    let mut events = TICKS.subscribe(&nodes[1], "*").await.unwrap();
+    publisher.publish("new", &2).unwrap();
+    sleep(secs(2)).await;
+    world.network.heal_all();
+    assert_eq!(read_until(&mut events, Current).await, [Interrupted, value("new", 2)]);
+}

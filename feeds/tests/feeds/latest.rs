@@ -107,10 +107,11 @@ async fn skipped_value_also_replaces_that_of_a_dead_publisher() {
     let mut map = PRICES.latest(&nodes[0], "*").await.unwrap();
     first.publish("k", &1).unwrap();
     assert_eq!(next(&mut map).await, (Some(1), false));
+    sleep(secs(1)).await;
     world.network.kill(ip(2));
     second.publish("k", &2).unwrap();
     second.remove("k").unwrap();
-    assert_eq!(next(&mut map).await, (None, false));
+    assert_eq!(within(secs(1), next(&mut map)).await, (None, false));
 }
 
 #[tokio::test(start_paused = true)]
@@ -128,4 +129,41 @@ async fn health_names_a_publisher_without_latest_values_while_a_map_needs_them()
     assert_eq!(next(&mut map).await, (Some(1), false));
     drop(publisher);
     until("no publisher is left", || nodes[1].health().issues().is_empty()).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn removal_uncovers_the_value_of_a_live_publisher_below_many_dead_ones() {
+    let world = World::new(1);
+    let nodes = world.cluster(3).await;
+    let mut map = PRICES.latest(&nodes[0], "*").await.unwrap();
+    let mut publishers = Vec::new();
+    for price in 0..=20 {
+        let publisher = PRICES.publisher(&nodes[if price % 20 == 0 { 1 } else { 2 }]).unwrap();
+        publisher.publish("k", &price).unwrap();
+        assert_eq!(next(&mut map).await, (Some(price), false));
+        publishers.push(publisher);
+    }
+    sleep(secs(1)).await;
+    world.network.kill(ip(3));
+    publishers[20].remove("k").unwrap();
+    assert_eq!(within(secs(1), next(&mut map)).await, (Some(0), false));
+}
+
+#[tokio::test(start_paused = true)]
+async fn many_skipped_values_replace_those_of_a_dead_publisher_on_a_slow_path() {
+    let world = World::new(1);
+    let nodes = world.cluster(3).await;
+    let feed = Feed::<String>::new("texts").keep_latest();
+    let [first, second] = [1, 2].map(|at| feed.publisher(&nodes[at]).unwrap());
+    let keys = || (0..500).map(|key| key.to_string());
+    keys().for_each(|key| first.publish(key, &String::new()).unwrap());
+    sleep(secs(1)).await;
+    let map = feed.latest(&nodes[0], "*").await.unwrap();
+    world.network.set_conditions(distribute::sim::Conditions::default().latency(kit::millis(10)).bandwidth(32_000));
+    world.network.kill(ip(2));
+    keys().for_each(|key| second.publish(key, &"x".repeat(1000)).unwrap());
+    sleep(secs(2)).await;
+    keys().for_each(|key| second.remove(key).unwrap());
+    sleep(secs(15)).await;
+    assert_eq!(map.to_map().len(), 0);
 }

@@ -1,6 +1,8 @@
 //! Tests of feeds with whole nodes.
 
 mod freshness;
+mod guest_reconnects;
+mod guest_rules;
 mod guests;
 mod input;
 mod late_publishers;

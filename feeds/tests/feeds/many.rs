@@ -59,6 +59,32 @@ async fn time_of_publishers(count: usize) -> Duration {
     start.elapsed()
 }
 
+/// Each removal uncovers the value of the next publisher.
+async fn time_of_one_key(count: u64) -> Duration {
+    let nodes = World::new(1).cluster(2).await;
+    let publishers = Vec::from_iter((0..count).map(|_| PRICES.publisher(&nodes[0]).unwrap()));
+    sleep(secs(3)).await;
+    let mut map = PRICES.latest(&nodes[1], "**").await.unwrap();
+    let start = Instant::now();
+    for number in 0..count {
+        publishers[number as usize].publish("k", &number).unwrap();
+        assert_eq!(map.next().await.unwrap().1, Some(number));
+    }
+    for number in (0..count).rev() {
+        publishers[number as usize].remove("k").unwrap();
+        assert_eq!(map.next().await.unwrap().1, number.checked_sub(1));
+    }
+    start.elapsed()
+}
+
+#[tokio::test(start_paused = true)]
+#[ignore = "measures real time"]
+async fn time_grows_linearly_with_the_publishers_of_one_key() {
+    let [few, many] = [time_of_one_key(300).await, time_of_one_key(3000).await];
+    println!("{few:?}, {many:?}");
+    assert!(many < 25 * few);
+}
+
 async fn time_of_patterns(count: usize) -> Duration {
     let nodes = World::new(1).cluster(2).await;
     let publisher = PRICES.publisher(&nodes[0]).unwrap();

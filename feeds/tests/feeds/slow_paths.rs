@@ -7,6 +7,7 @@ use distribute::sim::Conditions;
 use distribute_feeds::Publisher;
 use futures_util::StreamExt;
 use futures_util::future::join_all;
+use kit::gates::{SHOP, Site, credential};
 use kit::{World, ip, millis, secs, within};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
@@ -20,6 +21,7 @@ struct Path {
     world: World,
     subscriber: Node,
     publisher: Publisher<Stamped>,
+    origin: Node,
     clock: Clock,
     load: JoinSet<()>,
 }
@@ -32,7 +34,37 @@ impl Path {
         let nodes = world.cluster(2).await;
         let publisher = feed.publisher(&nodes[0]).unwrap();
         sleep(secs(1)).await;
-        Self { world, subscriber: nodes[1].clone(), publisher, clock: Clock(Instant::now()), load: JoinSet::new() }
+        Self {
+            world,
+            subscriber: nodes[1].clone(),
+            origin: nodes[0].clone(),
+            publisher,
+            clock: Clock(Instant::now()),
+            load: JoinSet::new(),
+        }
+    }
+
+    /// The same between a gate and its guest.
+    async fn to_guest(kbit: u64) -> (Self, distribute::guest::Gate) {
+        let mut site = Site::start(2, 1).await;
+        FEED.allow_subscribing(&site.gates[0], |_| ["**"]).unwrap();
+        let conditions = || Conditions::default().latency(millis(20)).bandwidth(kbit * 125);
+        site.world.network.set_conditions_between(ip(2), SHOP, conditions());
+        site.world.network.set_conditions_between(SHOP, ip(2), conditions());
+        let publisher = FEED.publisher(&site.members[0]).unwrap();
+        let subscriber = site.guest(credential("a@shop").call("feed.stamps.subscribe")).await;
+        let clock = Clock(Instant::now());
+        (
+            Self {
+                world: site.world,
+                origin: site.members.remove(0),
+                subscriber,
+                publisher,
+                clock,
+                load: JoinSet::new(),
+            },
+            site.gates.remove(0),
+        )
     }
 
     fn repeat(&mut self, interval: Duration, step: impl Fn(&Publisher<Stamped>, usize) + Send + 'static) {
@@ -166,4 +198,86 @@ async fn short_lived_keys_do_not_delay_a_map() {
         publisher.remove(format!("{round:060}")).unwrap();
     });
     path.map("**").await.check(1, secs(2));
+}
+
+#[tokio::test(start_paused = true)]
+async fn maps_that_start_on_a_full_path_share_their_pages() {
+    for interval in [0, 170] {
+        let mut path = Path::new(256, FEED).await;
+        path.offer("many", 20, 1000, millis(10));
+        sleep(secs(1)).await;
+        let read = async |number: u64| {
+            sleep(millis(number * interval)).await;
+            let map = within(secs(4), FEED.latest(&path.subscriber, "**")).await.unwrap();
+            assert_eq!(map.to_map().len(), 20);
+            path.clock.observe(secs(10), map.map(|(key, value)| (key, value.unwrap()))).await
+        };
+        for found in join_all((0..30).map(read)).await {
+            found.check(20, secs(2));
+        }
+    }
+}
+
+/// The path carries 60 keys once in 2 s.
+#[tokio::test(start_paused = true)]
+async fn map_of_a_guest_skips_replaced_values() {
+    for (keys, limit) in [(1, 1), (60, 3)] {
+        let (mut path, _gate) = Path::to_guest(256).await;
+        path.offer("busy", keys, 1000, millis(10));
+        path.map("**").await.check(keys, secs(limit));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn no_subscription_of_a_guest_waits_for_the_backlog_of_another_one() {
+    let (mut path, _gate) = Path::to_guest(256).await;
+    path.offer("busy", 1, 1000, millis(20));
+    path.offer("alarm", 1, 10, millis(100));
+    let (_, alarms) = tokio::join!(path.values("busy/*"), path.values("alarm/*"));
+    alarms.check(1, secs(1));
+}
+
+#[tokio::test(start_paused = true)]
+async fn publishers_of_one_node_share_their_window() {
+    let mut path = Path::new(256, FEED).await;
+    let publishers = Vec::from_iter((0..50).map(|_| FEED.publisher(&path.origin).unwrap()));
+    let clock = path.clock;
+    path.repeat(millis(50), move |_, _| {
+        for (key, publisher) in publishers.iter().enumerate() {
+            publisher.publish(key.to_string(), &clock.stamp(100)).unwrap();
+        }
+    });
+    let map = FEED.latest(&path.subscriber, "*").await.unwrap();
+    clock.observe(secs(5), map.map(|(key, value)| (key, value.unwrap()))).await.check(50, secs(1));
+}
+
+/// The path carries a large value in 1.6 s.
+#[tokio::test(start_paused = true)]
+async fn small_value_waits_for_few_large_values_of_another_map() {
+    let mut path = Path::new(256, FEED).await;
+    path.offer("large", 1, 50_000, millis(500));
+    path.offer("small", 1, 8, millis(70));
+    let (_, small) = tokio::join!(path.map("large/*"), path.map("small/*"));
+    small.check(1, secs(4));
+}
+
+#[tokio::test(start_paused = true)]
+async fn map_is_incomplete_while_new_keys_exceed_its_path() {
+    for (interval, is_complete) in [(20, false), (200, true)] {
+        let mut path = Path::new(256, FEED).await;
+        let value = path.clock.stamp(1000);
+        path.repeat(millis(interval), move |publisher, round| {
+            publisher.publish((round + 4000 / interval as usize).to_string(), &value).unwrap();
+            publisher.remove(round.to_string()).unwrap();
+        });
+        sleep(secs(5)).await;
+        let map = FEED.latest(&path.subscriber, "*").await.unwrap();
+        for second in 0..15 {
+            assert_eq!(map.is_complete(), is_complete, "{} keys after {second} s", map.to_map().len());
+            sleep(secs(1)).await;
+        }
+        path.load.abort_all();
+        kit::until("the map is complete", || map.is_complete()).await;
+        assert_eq!(map.to_map().len() as u64, 4000 / interval);
+    }
 }

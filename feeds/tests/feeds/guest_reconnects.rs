@@ -1,0 +1,167 @@
+//! Guests that lose their session, and continue at the same gate or at another one.
+
+use distribute::Node;
+use distribute::sim::Conditions;
+use distribute_feeds::Values;
+use kit::gates::{SHOP, Site, credential};
+use kit::{ip, millis, until};
+use tokio::time::{sleep, timeout};
+
+use super::guests::{map, site, till};
+use super::*;
+
+fn renew(site: &Site, guest: &Node) {
+    guest
+        .set_credential(
+            &credential("a@shop").call("feed.ticks.*").call("feed.prices.subscribe").issue(&site.cookie).unwrap(),
+        )
+        .unwrap();
+}
+
+/// Returns the values and gaps until 20 s pass without one.
+async fn rest(values: &mut Values<u64>) -> Vec<Result<u64, Gap>> {
+    let mut found = Vec::new();
+    while let Ok(Some(value)) = timeout(secs(20), values.next()).await {
+        found.push(value.map(|(_, value)| value));
+    }
+    found
+}
+
+#[tokio::test(start_paused = true)]
+async fn new_credentials_lose_and_repeat_no_value() {
+    for seed in kit::test_env::seeds(0..2) {
+        let mut rng = fastrand::Rng::with_seed(seed);
+        let feed = if seed % 2 == 0 { TICKS } else { PRICES };
+        let site = site(3, 2).await;
+        site.world.network.set_conditions(Conditions::default().latency(millis(rng.u64(5..60))));
+        // With another subscription, a gate keeps its call to the publisher.
+        let _other = feed.subscribe(&site.members[1], "other").await.unwrap();
+        let guest = till(&site, "a@shop").await;
+        let up = TICKS.publisher(&guest).unwrap();
+        let down = feed.publisher(&site.members[0]).unwrap();
+        let mut at_member = TICKS.subscribe(&site.members[0], "a@shop").await.unwrap().values();
+        let subscribe = feed.subscribe(&guest, "all/*");
+        let mut at_guest = if seed % 3 == 0 { subscribe } else { subscribe.replay() }.await.unwrap().values();
+        let reader = tokio::spawn(async move { rest(&mut at_guest).await });
+        for number in 0..300 {
+            up.publish("a@shop", &number).unwrap();
+            down.publish(format!("all/{}", number % 7), &number).unwrap();
+            if rng.u8(..20) == 0 {
+                renew(&site, &guest);
+            }
+            sleep(millis(rng.u64(..150))).await;
+        }
+        let expected = Vec::from_iter((0..300).map(Ok));
+        assert_eq!(reader.await.unwrap(), expected, "seed {seed}");
+        assert_eq!(rest(&mut at_member).await, expected, "seed {seed}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn subscription_resumes_within_its_latest_values() {
+    let site = site(3, 2).await;
+    let publisher = PRICES.publisher(&site.members[0]).unwrap();
+    for key in 0..3000 {
+        publisher.publish(format!("all/{key}"), &u64::MAX).unwrap();
+        publisher.publish(format!("all/{key}"), &key).unwrap();
+    }
+    let guest = till(&site, "a@shop").await;
+    let mut values = PRICES.subscribe(&guest, "all/*").await.unwrap().values();
+    assert_eq!(values.next().await.unwrap().unwrap().1, 0);
+    renew(&site, &guest);
+    assert!(rest(&mut values).await.into_iter().eq((1..3000).map(Ok)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn outage_has_the_values_of_new_publishers_and_a_gap_for_each_loss() {
+    let overrun = [Err(Gap::Overrun), Ok(2)];
+    let cases = [("new", &[Ok(1), Ok(2)][..]), ("overrun", &overrun), ("ended", &[Err(Gap::PublisherLost)])];
+    for (case, expected) in cases {
+        let site = site(3, 2).await;
+        let mut publishers = vec![TICKS.history_size(0).publisher(&site.members[0]).unwrap()];
+        publishers[0].publish("all", &0).unwrap();
+        sleep(secs(1)).await;
+        let guest = till(&site, "a@shop").await;
+        let mut values = TICKS.subscribe(&guest, "all").await.unwrap().values();
+        assert_eq!(rest(&mut values).await, []);
+        site.cut_shop();
+        until("the guest is offline", || !guest.is_ready()).await;
+        if case == "new" {
+            publishers.insert(0, TICKS.publisher(&site.members[0]).unwrap());
+        }
+        (1..=2).for_each(|tick| publishers[0].publish("all", &tick).unwrap());
+        publishers.retain(|_| case != "ended");
+        sleep(secs(30)).await;
+        site.world.network.heal_all();
+        until("the guest is online", || guest.is_ready()).await;
+        assert_eq!(rest(&mut values).await, expected, "{case}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn map_keeps_the_values_of_an_unreachable_publisher_until_that_returns_or_ends() {
+    for (outage, returns) in [(0, true), (60, true), (60, false)] {
+        let site = site(3, 2).await;
+        let publisher = PRICES.publisher(&site.members[0]).unwrap();
+        publisher.publish("all/kept", &1).unwrap();
+        publisher.publish("all/removed", &1).unwrap();
+        sleep(secs(1)).await;
+        let guest = till(&site, "a@shop").await;
+        let prices = PRICES.latest(&guest, "all/*").await.unwrap();
+        site.world.network.partition(&[ip(1)], &[ip(2), ip(3)]);
+        publisher.remove("all/removed").unwrap();
+        sleep(secs(outage)).await;
+        for _ in 0..3 {
+            renew(&site, &guest);
+            sleep(secs(if returns { 20 } else { 170 })).await;
+            assert!(prices.is_outdated("all/kept") && prices.is_outdated("all/removed") && !prices.is_complete());
+        }
+        if returns {
+            site.world.network.heal_all();
+        }
+        sleep(secs(120)).await;
+        assert_eq!(prices.to_map(), if returns { map([("all/kept", 1)]) } else { map([]) });
+        assert!(prices.is_complete());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn batch_without_a_receipt_is_not_repeated() {
+    for crashes in [false, true] {
+        let site = site(3, 2).await;
+        site.world.network.set_conditions(Conditions::default().latency(millis(20)));
+        let guest = till(&site, "a@shop").await;
+        let mut values = TICKS.subscribe(&site.members[0], "a@shop").await.unwrap().values();
+        let publisher = TICKS.publisher(&guest).unwrap();
+        sleep(secs(1)).await;
+        let gate = site.gate_of(&guest).node().local_addr().ip();
+        site.world.network.set_conditions_between(gate, SHOP, Conditions::default().loss(1.0));
+        publisher.publish("a@shop", &1).unwrap();
+        assert_eq!(values.next().await.unwrap().unwrap().1, 1);
+        if crashes {
+            site.kill_gate_of(&guest);
+        }
+        publisher.flush().timeout(secs(60)).await.unwrap();
+        publisher.publish("a@shop", &2).unwrap();
+        let expected = if crashes { vec![Err(Gap::Overrun), Ok(2)] } else { vec![Ok(2)] };
+        assert_eq!(rest(&mut values).await, expected);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn shutdown_of_the_gate_loses_and_repeats_no_publication() {
+    let site = site(3, 2).await;
+    site.world.network.set_conditions(Conditions::default().latency(millis(20)));
+    let guest = till(&site, "a@shop").await;
+    let mut values = TICKS.subscribe(&site.members[0], "a@shop").await.unwrap().values();
+    let publisher = TICKS.publisher(&guest).unwrap();
+    for number in 0..200 {
+        publisher.publish("a@shop", &number).unwrap();
+        if number == 50 {
+            let member = site.gate_of(&guest).member().clone();
+            tokio::spawn(async move { member.shutdown().await });
+        }
+        sleep(millis(15)).await;
+    }
+    assert_eq!(rest(&mut values).await, Vec::from_iter((0..200).map(Ok)));
+}
