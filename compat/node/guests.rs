@@ -34,6 +34,10 @@ impl Guests {
                 GuestCredential::load(file)?.renewed(&renewal)?.save(file)?;
                 Ok(Value::Null)
             }
+            ["set-credential", file] => {
+                guest()?.set_credential(&GuestCredential::load(file)?)?;
+                Ok(Value::Null)
+            }
             ["shutdown"] => {
                 guest()?.shutdown().await;
                 Ok(Value::Null)

@@ -157,6 +157,13 @@ pub(crate) fn use_files_of_guests(cluster: &Cluster, gate: Build, guest: Build) 
     run_all(&device, &["guests feeds map down"]);
     assert_eq!(device.run("guests feeds await down 1"), 1);
     assert_eq!(member.run("feeds next"), json!(["up", 2]));
+
+    // The map and the publisher continue in a new session.
+    run_all(&device, &["guests renew pump.guest", "guests set-credential pump.guest"]);
+    assert_eq!(member.run("feeds next"), json!(["up", null]));
+    assert_eq!(member.run("feeds next"), json!(["up", 2]));
+    member.run("feeds publish down 3");
+    assert_eq!(device.run("guests feeds await down 3"), 1);
     device.run("guests shutdown");
     assert_eq!(member.run("feeds next"), json!(["up", null]));
     member.stop();
