@@ -21,6 +21,7 @@ use crate::proto::guest::quotas::Rate;
 use crate::shared::guests::{GateState, Opening};
 use crate::util::clock::now;
 use crate::util::sync::lock;
+use crate::util::tasks::spawn_boxed;
 
 /// Time for which a gate with a file waits for the methods of a guest.
 const METHODS_WAIT: Duration = Duration::from_secs(10);
@@ -150,9 +151,9 @@ impl GateBuilder {
         }
         reach::watch(&node, &member);
         stats::register(&node, &member);
-        tokio::spawn(presence::run(node.shared().clone(), member.groups(), member.mailbox()));
+        spawn_boxed(presence::run(node.shared().clone(), member.groups(), member.mailbox()));
         if let Some(file) = file {
-            tokio::spawn(file.follow(node.shared().clone()));
+            spawn_boxed(file.follow(node.shared().clone()));
         }
         Ok(Gate { node, member })
     }

@@ -15,7 +15,7 @@ use crate::proto::membership::{Member, MemberState};
 use crate::shared::Shared;
 use crate::util::clock::now;
 use crate::util::sync::lock;
-use crate::util::tasks::SpawnBoxed;
+use crate::util::tasks::{SpawnBoxed, spawn_boxed};
 
 /// Duration of a measurement, and time limit of its pings and checks.
 const INTERVAL: Duration = Duration::from_secs(5);
@@ -38,8 +38,7 @@ pub fn add_gate_check(gate: &Node, check: Check) {
 pub(super) fn watch(gate: &Node, member: &Node) {
     let checks = gate.extension(Checks::default);
     let watcher = Watcher { gate: gate.shared().clone(), member: member.shared().clone(), checks };
-    let task: Pin<Box<dyn Future<Output = ()> + Send>> = Box::pin(watcher.run());
-    tokio::spawn(task);
+    spawn_boxed(watcher.run());
 }
 
 struct Watcher {

@@ -121,7 +121,7 @@ impl Gates {
 /// Adds a gate to the inspection of its member, and to the metrics.
 pub(super) fn register(gate: &Node, member: &Node) {
     #[cfg(feature = "metrics")]
-    tokio::spawn(publish_metrics(gate.shared().clone()));
+    crate::util::tasks::spawn_boxed(publish_metrics(gate.shared().clone()));
     if !member.config().inspection {
         return;
     }

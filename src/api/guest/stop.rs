@@ -9,6 +9,7 @@ use crate::api::node::handle::Node;
 use crate::error::IdentityError;
 use crate::shared::lifecycle::Phase;
 use crate::shared::methods::Work;
+use crate::util::tasks::spawn_boxed;
 
 pub(super) fn stop_with_member(gate: &Node, member: &Node) -> Result<(), IdentityError> {
     let member = member.shared().clone();
@@ -18,7 +19,7 @@ pub(super) fn stop_with_member(gate: &Node, member: &Node) -> Result<(), Identit
     let close_port = add_duty(Phase::Closing)?;
     let shared = gate.shared().clone();
     let gate = gate.downgrade();
-    tokio::spawn(async move {
+    spawn_boxed(async move {
         let deadline = tokio::select! {
             biased;
             () = shared.stopped() => return,

@@ -125,7 +125,7 @@ impl Client {
             }
             #[cfg(feature = "guests")]
             TunnelCommand::Move { done } => {
-                crate::util::tasks::SpawnBoxed::spawn_boxed(tasks, respond(done, self.clone().move_to_better_gate()));
+                tasks.spawn_boxed(respond(done, self.clone().move_to_better_gate()));
             }
             TunnelCommand::Handshake(incoming) => incoming.ignore(),
             TunnelCommand::Serve(_) => {}
