@@ -120,7 +120,7 @@ impl<T: Message> Feed<T> {
     /// Returns a map of the latest values that match a [pattern](Self::subscribe), which keeps itself current.
     ///
     /// Waits until the map has the values of the publishers that this node knows and can reach, at any rate of updates.
-    /// [`Latest::is_complete`] returns false while it lacks those of another one.
+    /// [`Latest::is_complete`] returns false while it lacks the values of another publisher.
     /// [`Node::health`] names a publisher whose own declaration lacks `keep_latest`.
     ///
     /// # Errors

@@ -1,4 +1,4 @@
-//! The unsent items for the map of a guest. A value takes the place of the one that it replaces, so each key gets its turn.
+//! The unsent items for the map of a guest. A new value takes the place of the replaced one, so each key gets its turn.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 

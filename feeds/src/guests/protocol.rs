@@ -82,7 +82,7 @@ pub(super) struct CloseTally {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Message)]
 #[message(tag = "distribute.feeds.tally")]
 pub(super) struct Tally {
-    /// Number of those that the gate has accepted or refused.
+    /// Number of the accepted and refused publications.
     pub(super) handled: u64,
     /// The same after the last refused one.
     pub(super) last_refused: u64,

@@ -131,7 +131,7 @@ impl Caller {
         }
     }
 
-    async fn call_after_hello(&mut self, hello: Hello, bookmarks: &Bookmarks) -> Result<(Call, Start), Failure> {
+    async fn call_after_hello(&self, hello: Hello, bookmarks: &Bookmarks) -> Result<(Call, Start), Failure> {
         let max_size = max_message_size(&self.node, hello.gate.name()).ok_or(Failure::Ended)?;
         let (interest, start) = match bookmarks.resume(hello, max_size) {
             None => (self.new_interest(), Start::New { began: Some(Instant::now()) }),

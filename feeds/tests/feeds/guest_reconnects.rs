@@ -113,15 +113,14 @@ async fn map_keeps_the_values_of_an_unreachable_publisher_until_that_returns_or_
         sleep(secs(outage)).await;
         for _ in 0..3 {
             renew(&site, &guest);
-            sleep(secs(if returns { 20 } else { 170 })).await;
+            sleep(secs(if returns { 12 } else { 175 })).await;
             assert!(prices.is_outdated("all/kept") && prices.is_outdated("all/removed") && !prices.is_complete());
         }
         if returns {
             site.world.network.heal_all();
         }
-        sleep(secs(120)).await;
+        until("the map is complete", || prices.is_complete()).await;
         assert_eq!(prices.to_map(), if returns { map([("all/kept", 1)]) } else { map([]) });
-        assert!(prices.is_complete());
     }
 }
 
