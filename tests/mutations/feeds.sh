@@ -15,6 +15,6 @@ disable "a lost publisher is a gap" router/link.rs '!is_complete' false
 disable "a dead publisher may return" subscriber/call.rs '!may_return(&state, &publisher, &mut is_listed).await' true
 
 filters='slow_paths late_publishers'
-disable "early pages overtake a backlog" pager.rs 'age >= *since + OVERTAKING_DELAY' false
+disable "early pages overtake a backlog" pager.rs 'age >= since + OVERTAKING_DELAY' false
 disable "a backlog stays in the log" window.rs 'self.sent - self.confirmed < self.size' true
 disable "a lost publisher repeats no event" router.rs 'link.received > 0' false
