@@ -1,8 +1,9 @@
 //! The map of latest values.
 
+use distribute::sim::Conditions;
 use distribute_feeds::Latest;
 use futures_util::FutureExt;
-use kit::{World, ip, secs, until, within};
+use kit::{World, ip, millis, secs, until, within};
 use tokio::time::{sleep, timeout};
 
 use crate::{Feed, PRICES};
@@ -152,17 +153,20 @@ async fn removal_uncovers_the_value_of_a_live_publisher_below_many_dead_ones() {
 #[tokio::test(start_paused = true)]
 async fn many_skipped_values_replace_those_of_a_dead_publisher_on_a_slow_path() {
     let world = World::new(1);
+    let conditions = || Conditions::default().latency(millis(10));
+    world.network.set_conditions(conditions());
     let nodes = world.cluster(3).await;
     let feed = Feed::<String>::new("texts").keep_latest();
     let [first, second] = [1, 2].map(|at| feed.publisher(&nodes[at]).unwrap());
-    let keys = || (0..500).map(|key| key.to_string());
+    let keys = || (0..1000).map(|key| format!("{key:060}"));
     keys().for_each(|key| first.publish(key, &String::new()).unwrap());
-    sleep(secs(1)).await;
-    let map = feed.latest(&nodes[0], "*").await.unwrap();
-    world.network.set_conditions(distribute::sim::Conditions::default().latency(kit::millis(10)).bandwidth(32_000));
-    world.network.kill(ip(2));
-    keys().for_each(|key| second.publish(key, &"x".repeat(1000)).unwrap());
     sleep(secs(2)).await;
+    let map = feed.latest(&nodes[0], "*").await.unwrap();
+    assert_eq!(map.to_map().len(), 1000);
+    world.network.set_conditions_between(ip(3), ip(1), conditions().bandwidth(32_000).queue(16_000));
+    world.network.kill(ip(2));
+    keys().for_each(|key| second.publish(key, &"x".repeat(100)).unwrap());
+    sleep(secs(1)).await;
     keys().for_each(|key| second.remove(key).unwrap());
     sleep(secs(15)).await;
     assert_eq!(map.to_map().len(), 0);
