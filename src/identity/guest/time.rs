@@ -19,7 +19,13 @@ fn micros(duration: Duration) -> u64 {
 
 impl Timestamp {
     pub(super) fn parse(text: &str) -> Option<Self> {
-        let time = Self::from(humantime::parse_rfc3339(text).ok()?);
+        // On 32 bits, humantime rejects dates after January 2038.
+        let (date, time_of_day) = text.split_at_checked("1970-01-01".len())?;
+        let digits: String = date.chars().filter(char::is_ascii_digit).collect();
+        let midnight = yasna::models::GeneralizedTime::parse(format!("{digits}000000Z").as_bytes())?;
+        let seconds = u64::try_from(midnight.datetime().unix_timestamp()).ok()?;
+        let on_first_day = humantime::parse_rfc3339(&format!("1970-01-01{time_of_day}")).ok()?;
+        let time = Self::from(on_first_day).after(Duration::from_secs(seconds));
         (time.to_string() == text).then_some(time)
     }
 
@@ -48,5 +54,20 @@ impl From<Timestamp> for SystemTime {
 impl fmt::Display for Timestamp {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         humantime::format_rfc3339_micros((*self).into()).fmt(f)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn dates_around_2038_are_parsed() {
+        for micros in [0, (1 << 31) * 1_000_000 - 1, (1 << 31) * 1_000_000, MAX] {
+            assert_eq!(Timestamp::parse(&Timestamp(micros).to_string()), Some(Timestamp(micros)));
+        }
+        for date in ["1969-12-31", "2100-02-29", "2040-13-01", "2040/01/01", "2040-01-0é", "9999999999", ""] {
+            assert_eq!(Timestamp::parse(&Timestamp(0).to_string().replace("1970-01-01", date)), None, "{date}");
+        }
     }
 }
