@@ -33,17 +33,25 @@ pub(crate) struct Path {
     sent: u64,
     pinged: u64,
     confirmed: u64,
+    last_ping: Option<Instant>,
     /// The round trip without the queue that the pages cause.
     round_trip: Duration,
 }
 
 impl Path {
     pub(crate) fn new(round_trip: Duration) -> Arc<Mutex<Self>> {
-        Arc::new(Mutex::new(Self { size: FIRST_SIZE, sent: 0, pinged: 0, confirmed: 0, round_trip }))
+        Arc::new(Mutex::new(Self { size: FIRST_SIZE, sent: 0, pinged: 0, confirmed: 0, last_ping: None, round_trip }))
     }
 
     fn has_room(&self) -> bool {
         self.sent - self.confirmed < self.size
+    }
+
+    /// A window that a burst has widened must notice a slower path before it is full, so its pings also follow the time.
+    fn needs_ping(&self, time: Instant) -> bool {
+        let is_recent = self.last_ping.is_some_and(|last| time < last + SLACK);
+        let size = if is_recent { self.size } else { self.size.min(FIRST_SIZE) };
+        self.sent - self.pinged >= (MIN_SIZE / 2).max(size / 8)
     }
 }
 
@@ -80,7 +88,7 @@ impl Window {
         let mut path = lock(&self.path);
         let had_room = self.pings.len() < MAX_PINGS && path.has_room();
         path.sent += bytes as u64;
-        let is_due = had_room && path.sent - path.pinged >= (MIN_SIZE / 2).max(path.size / 8);
+        let is_due = had_room && path.needs_ping(time);
         let must_wait = self.pings.is_empty() && !path.has_room();
         if !is_due && !must_wait {
             return false;
@@ -90,6 +98,7 @@ impl Window {
         let is_drained = path.size == MIN_SIZE && unconfirmed <= FEW_PAGES * bytes as u64;
         let is_alone = self.pings.is_empty() && (Arc::strong_count(&self.path) == 1 || is_drained);
         path.pinged = path.sent;
+        path.last_ping = Some(time);
         self.pings.push_back(Ping { time, sent: path.sent, unconfirmed, is_alone });
         true
     }
@@ -115,6 +124,16 @@ impl Window {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn wide_window_gets_a_ping_after_100_ms() {
+        let mut window = Window::on(Path::new(Duration::ZERO));
+        lock(&window.path).size = MAX_SIZE;
+        let start = Instant::now();
+        let pages = [(4096, 0), (4096, 99), (0, 100), (4095, 999)];
+        let pings = pages.map(|(bytes, millis)| window.on_page(bytes, start + Duration::from_millis(millis)));
+        assert_eq!(pings, [true, false, true, false]);
+    }
 
     #[test]
     fn size_follows_the_delay_of_a_full_window() {

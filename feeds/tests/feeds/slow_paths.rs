@@ -109,6 +109,19 @@ async fn maps_skip_the_replaced_values_of_a_busy_key() {
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn map_stays_recent_if_its_path_becomes_slow_after_a_burst() {
+    let mut path = Path::new(100_000, FEED).await;
+    let _burst = FEED.latest(&path.subscriber, "burst/*").await.unwrap();
+    for key in 0..100 {
+        path.publisher.publish(format!("burst/{key}"), &path.clock.stamp(30_000)).unwrap();
+    }
+    sleep(secs(5)).await;
+    path.world.network.set_conditions(Conditions::default().latency(millis(20)).bandwidth(32_000));
+    path.offer("busy", 1, 1000, millis(10));
+    path.map("busy/*").await.check(1, secs(2));
+}
+
 /// The path carries all keys once in 2 s.
 #[tokio::test(start_paused = true)]
 async fn each_key_of_a_map_gets_its_turn() {
