@@ -11,7 +11,8 @@ use crate::key::matches;
 use crate::log::{Access, Found, size_of_entry};
 use crate::protocol::Cursor;
 
-/// Ratio of early bytes to shared bytes. It is the inverse for bytes that the shared pages must repeat for another audience.
+/// Ratio of early bytes to shared bytes. For bytes that the shared pages must repeat for another audience, it is the
+/// inverse, or 1 for a map.
 const RATIO: usize = 4;
 
 /// Least cost of a page, in bytes and in steps.
@@ -137,7 +138,12 @@ impl Overtaking {
         audiences.get(&selector)?.after = draft.cursor.after;
 
         let size = draft.records.bytes.len() + PAGE_COST;
-        let cost = if is_repeated { size * RATIO } else { size / RATIO };
+        let cost = match (is_repeated, selector.is_map) {
+            (false, _) => size / RATIO,
+            // The shared pages bring a map nothing while a subscription of its keys is behind.
+            (true, true) => size,
+            (true, false) => size * RATIO,
+        };
         let due = due.max(self.last_clock) + cost as u64 * self.line.len() as u64;
         self.steps += draft.passed + PAGE_COST;
         self.line.pop_first();

@@ -185,6 +185,15 @@ async fn overlapping_subscriptions_catch_up_after_a_cut() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn map_stays_recent_beside_the_backlog_of_a_subscription_to_its_keys() {
+    let mut path = Path::new(1000, FEED).await;
+    let subscription = FEED.subscribe(&path.subscriber, "**").await.unwrap();
+    path.load.spawn(subscription.for_each(async |_| {}));
+    path.offer("busy", 1, 20_000, millis(100));
+    path.map("**").await.check(1, millis(2500));
+}
+
+#[tokio::test(start_paused = true)]
 async fn map_starts_complete_at_any_rate_of_updates() {
     for load in ["other key", "own keys", "other removals", "own removals"] {
         let mut path = Path::new(1000, FEED.history_size(10_000)).await;
