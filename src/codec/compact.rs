@@ -42,7 +42,9 @@ impl<'a> Input<'a> {
 
     /// Reads a length, or the number of a variant.
     pub(super) fn count(&mut self) -> Result<usize, Stop> {
-        self.integer()?.try_into().map_err(|_| malformed())
+        let count = u64::try_from(self.integer()?).map_err(|_| malformed())?;
+        // The caller rejects this, with the same error as on 64 bits.
+        Ok(count.try_into().unwrap_or(usize::MAX))
     }
 
     /// Reads a `bool`, or whether an option has content.
