@@ -12,3 +12,4 @@ pub(crate) use self::name::AllowedKeys;
 pub use self::name::GuestName;
 pub use self::revocations::Revocations;
 pub(crate) use self::time::Timestamp;
+pub use self::time::parse_time;

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use clap::{ArgGroup, Args};
+use distribute::__companion::parse_time;
 use distribute::NodeName;
 use distribute::guest::{GuestCredential, Revocations};
 use serde_json::json;
@@ -44,7 +45,7 @@ type Entry = (NodeName, SystemTime);
 
 /// Includes the rest of a whole millisecond, because `guest show` omits the microseconds of a credential.
 fn time_of_issue(text: &str) -> Result<SystemTime, &'static str> {
-    let time = humantime::parse_rfc3339(text.trim()).map_err(|_| "expected a time such as `2026-01-02T03:04:05Z`")?;
+    let time = parse_time(text.trim()).ok_or("expected a time such as `2026-01-02T03:04:05Z`")?;
     let micros = time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().subsec_micros();
     Ok(if micros.is_multiple_of(1000) { time + Duration::from_micros(999) } else { time })
 }

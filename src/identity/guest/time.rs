@@ -17,15 +17,20 @@ fn micros(duration: Duration) -> u64 {
     duration.as_micros().min(MAX.into()) as u64
 }
 
+/// Parses a UTC time of RFC 3339. On 32 bits, humantime rejects dates after January 2038.
+pub fn parse_time(text: &str) -> Option<SystemTime> {
+    let (date, time_of_day) = text.split_at_checked("1970-01-01".len())?;
+    let digits: String = date.chars().filter(char::is_ascii_digit).collect();
+    let midnight = yasna::models::GeneralizedTime::parse(format!("{digits}000000Z").as_bytes())?;
+    let seconds = u64::try_from(midnight.datetime().unix_timestamp()).ok()?;
+    let on_first_day = humantime::parse_rfc3339(&format!("1970-01-01{time_of_day}")).ok()?;
+    let time = on_first_day.checked_add(Duration::from_secs(seconds))?;
+    Timestamp::from(time).to_string().starts_with(date).then_some(time)
+}
+
 impl Timestamp {
     pub(super) fn parse(text: &str) -> Option<Self> {
-        // On 32 bits, humantime rejects dates after January 2038.
-        let (date, time_of_day) = text.split_at_checked("1970-01-01".len())?;
-        let digits: String = date.chars().filter(char::is_ascii_digit).collect();
-        let midnight = yasna::models::GeneralizedTime::parse(format!("{digits}000000Z").as_bytes())?;
-        let seconds = u64::try_from(midnight.datetime().unix_timestamp()).ok()?;
-        let on_first_day = humantime::parse_rfc3339(&format!("1970-01-01{time_of_day}")).ok()?;
-        let time = Self::from(on_first_day).after(Duration::from_secs(seconds));
+        let time = Self::from(parse_time(text)?);
         (time.to_string() == text).then_some(time)
     }
 
