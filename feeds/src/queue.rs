@@ -42,6 +42,8 @@ pub(crate) enum Content {
     Discarded {
         pattern: String,
     },
+    /// Only for a map: it lacks keys until the next [`Self::Current`].
+    Incomplete,
     /// Only in a buffer for a guest: the place from which it can resume.
     #[cfg_attr(not(feature = "guests"), allow(dead_code))]
     Position(Cursor),

@@ -254,7 +254,7 @@ impl<T: Message> Subscription<T> {
                 Err(error) => Change::Gap(Gap::Undecodable { key, error }),
             },
             Content::Removed { key } => Change::Removed { key },
-            Content::Overrun | Content::Discarded { .. } => Change::Gap(Gap::Overrun),
+            Content::Overrun | Content::Discarded { .. } | Content::Incomplete => Change::Gap(Gap::Overrun),
             Content::Position(_) => unreachable!("only a gate reads a buffer for a guest"),
             Content::Lost => Change::Gap(Gap::PublisherLost),
             #[cfg(feature = "guests")]

@@ -104,7 +104,7 @@ impl Writer {
                 Event::Published(publication)
             }
             Content::Removed { key } => Event::Published(Publication { key, body: None }),
-            Content::Overrun | Content::Discarded { .. } | Content::Reconnected => Event::Overrun,
+            Content::Overrun | Content::Discarded { .. } | Content::Incomplete | Content::Reconnected => Event::Overrun,
             Content::Position(cursor) if self.sends_positions => Event::Position(cursor.into()),
             Content::Position(_) => return,
             Content::Lost => Event::Lost,

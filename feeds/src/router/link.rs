@@ -518,15 +518,15 @@ impl Link {
         }
     }
 
-    /// An overrun marks a map as incomplete until it is current again. The first one does so before a new map is returned.
+    /// A new map is returned at the first of these events, so it must already be incomplete then.
     fn on_caught_up(&mut self, id: SubscriptionId, page: &Page, queues: &mut Queues) {
         if !page.lacks_keys {
             return self.tell(id, Content::Current, queues);
         }
         let contents = match std::mem::replace(&mut self.place(id).told, Told::Incomplete) {
             Told::Incomplete => &[][..],
-            Told::Current => &[Content::Overrun],
-            _ => &[Content::Overrun, Content::Current, Content::Overrun],
+            Told::Current => &[Content::Incomplete],
+            _ => &[Content::Incomplete, Content::Current, Content::Incomplete],
         };
         for content in contents {
             queues.push(id, Item::unnumbered(&self.publisher, content.clone()));

@@ -183,6 +183,7 @@ impl Pair {
     fn read(&mut self, id: SubscriptionId) -> Vec<Change<usize>> {
         let mut batch = VecDeque::new();
         self.router.take(id, &mut batch);
+        batch.retain(|item| !self.views[&id].is_map || !matches!(item.content, Content::Incomplete));
         let convert = |item: Arc<Item>| match item.content.clone() {
             Content::Reconnected | Content::Discarded { .. } | Content::Position(_) => {
                 unreachable!("there are no guests")
@@ -192,14 +193,13 @@ impl Pair {
             }
             Content::Removed { key } => Change::Removed { key },
             Content::Overrun => Change::Gap(Gap::Overrun),
+            Content::Incomplete => unreachable!("only a map can be incomplete"),
             Content::Lost => Change::Gap(Gap::PublisherLost),
             Content::Interrupted => Change::Interrupted,
             Content::Current => Change::Current,
             Content::Reset | Content::Ended => Change::Cleared,
         };
-        let mut changes: Vec<_> = batch.into_iter().map(convert).collect();
-        // For a map, an overrun only means that it is incomplete for now.
-        changes.retain(|change| !self.views[&id].is_map || *change != Change::Gap(Gap::Overrun));
+        let changes: Vec<_> = batch.into_iter().map(convert).collect();
         changes
             .iter()
             .for_each(|change| self.views.get_mut(&id).unwrap().check(change.clone(), &self.source.truth.borrow()));
