@@ -5,6 +5,7 @@ mod absent;
 mod backlog;
 mod drain;
 mod ledger;
+mod positions;
 mod publishing;
 mod subscribing;
 mod tallies;

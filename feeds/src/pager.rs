@@ -39,7 +39,7 @@ pub(crate) struct Pager {
     shared: Option<u64>,
     /// The value of `shared` in the last page.
     announced: u64,
-    /// Size of the publications that the shared pages have passed since then, in bytes.
+    /// Size of the publications that the shared pages have passed since the last milestone, in bytes.
     passed_size: usize,
     /// Whether an attached subscription may not have reached the newest publication yet.
     is_behind: bool,
@@ -263,18 +263,27 @@ impl Pager {
         let is_current = shared == draft.newest;
         let has_news = is_reset || !draft.records.bytes.is_empty() || is_current && (self.is_behind || has_ended);
         // Otherwise the cursor of a quiet pattern would leave the history, and a reconnect would report a gap.
-        let is_cursor_old = self.passed_size > self.history_size / 4;
+        let is_milestone = self.passed_size > self.history_size / 4;
         let is_flushed = self.announced_flush < flush && flush <= shared;
         let late = self.drafter.late_removals.as_mut().filter(|late| !late.is_empty());
         let late_removals = late.map(|late| late.take(log)).unwrap_or_default();
-        if !has_news && !is_cursor_old && !is_flushed && late_removals.is_empty() {
+        if !has_news && !is_milestone && !is_flushed && late_removals.is_empty() {
             return None;
         }
         self.is_behind = !is_current;
         if is_flushed {
             self.announced_flush = flush;
         }
-        Some(Page { is_reset, is_last: has_ended && is_current, late_removals, ..self.announce(shared, draft) })
+        if is_milestone {
+            self.passed_size = 0;
+        }
+        Some(Page {
+            is_reset,
+            is_milestone,
+            is_last: has_ended && is_current,
+            late_removals,
+            ..self.announce(shared, draft)
+        })
     }
 
     fn update_backlog(&mut self, page: &Draft) {
@@ -291,7 +300,6 @@ impl Pager {
 
     fn announce(&mut self, shared: u64, draft: Draft) -> Page {
         self.announced = shared;
-        self.passed_size = 0;
         let records = draft.records.bytes.into();
         Page {
             own: None,
@@ -306,6 +314,7 @@ impl Pager {
             also_for: Vec::new(),
             late_removals: Vec::new(),
             lacks_keys: draft.lacks_keys,
+            is_milestone: false,
         }
     }
 }

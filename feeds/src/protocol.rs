@@ -206,6 +206,9 @@ pub(crate) struct Page {
     /// Whether the page ends a sweep, and keys that were added during it have waited for long.
     #[serde(default)]
     pub(crate) lacks_keys: bool,
+    /// Whether the shared pages have passed another quarter of the history. Idle guests then need a newer position.
+    #[serde(default)]
+    pub(crate) is_milestone: bool,
 }
 
 /// A page ahead of the shared ones, for the attached subscriptions with one pattern. A sweep is for the maps among them, and

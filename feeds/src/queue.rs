@@ -150,6 +150,8 @@ pub(crate) struct Queues {
     pub(crate) by_id: BTreeMap<SubscriptionId, Queue>,
     by_pattern: Tree<BTreeSet<SubscriptionId>>,
     last: u64,
+    /// Number of the [milestones](crate::protocol::Page::is_milestone) of all publishers.
+    pub(crate) milestones: u64,
     /// Tasks that can continue.
     pub(crate) woken: Vec<Waker>,
 }

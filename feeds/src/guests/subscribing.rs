@@ -15,7 +15,7 @@ use super::absent::{self, Absent};
 use super::drain::Drain;
 use super::protocol::{self, BATCH_SIZE, Bookmark, Event, Hello, Interest, MAX_BOOKMARKS, Resume, Update};
 use super::writer::Writer;
-use super::{RULE_INTERVAL, pace};
+use super::{RULE_INTERVAL, pace, positions};
 use crate::error::{FeedError, check_node};
 use crate::feed::Feed;
 use crate::key::check_pattern;
@@ -171,10 +171,12 @@ impl Shared {
         let max_size = max_message_size(&self.gate.upgrade()?, guest.name())?;
         updates.send(Update::Started(publishers)).await.ok()?;
         let watching = absent::watch(absent, subscription.subscriber.state.clone(), subscription.id);
+        let refreshing = positions::refresh(subscription.subscriber.state.clone(), subscription.id);
         let mut writer = Writer::new(subscription, kind, pongs.is_some(), max_size);
         tokio::select! {
             biased;
             never = watching => match never {},
+            never = refreshing, if kind != Kind::Map => match never {},
             ended = self.send(&guest, &mut writer, pongs, updates) => ended,
         }
     }

@@ -26,6 +26,8 @@ pub(crate) struct Link {
     detached: BTreeSet<(u64, SubscriptionId)>,
     /// Number up to which the shared pages have arrived.
     shared: u64,
+    /// The value of `shared` at the last [milestone](Page::is_milestone).
+    milestone: u64,
     /// Whether an attached subscription may wait for [`Content::Current`].
     has_stragglers: bool,
     /// Whether the last call has failed, and no page has arrived since.
@@ -138,6 +140,7 @@ impl Link {
             publisher,
             detached: BTreeSet::new(),
             shared: 0,
+            milestone: 0,
             has_stragglers: true,
             is_interrupted: false,
             is_listed: true,
@@ -424,6 +427,10 @@ impl Link {
             self.on_late_removal(key, queues);
         }
         self.shared = self.shared.max(page.shared);
+        if page.is_milestone {
+            self.milestone = self.shared;
+            queues.milestones += 1;
+        }
         if page.own.is_none() && page.shared == page.newest && std::mem::take(&mut self.has_stragglers) {
             for id in self.ids() {
                 if self.place(id).told != Told::Current && self.stays_attached(id, self.shared, queues) {
@@ -645,6 +652,16 @@ impl Link {
 
     fn tell(&mut self, id: SubscriptionId, content: Content, queues: &mut Queues) {
         self.push(id, Item::unnumbered(&self.publisher, content), queues);
+    }
+
+    /// Gives a guest a newer position, if it has got nothing since before the last milestone.
+    #[cfg(feature = "guests")]
+    pub(crate) fn refresh_position(&mut self, id: SubscriptionId, queues: &mut Queues) {
+        let is_old = matches!(self.places[&id].mode, Mode::Attached { after } if after < self.milestone);
+        if is_old && !queues.get(id).is_full() {
+            self.place(id).mode = Mode::Attached { after: self.shared };
+            self.tell_position(id, Cursor::after(self.shared), queues);
+        }
     }
 
     fn tell_position(&self, id: SubscriptionId, cursor: Cursor, queues: &mut Queues) {

@@ -164,3 +164,27 @@ async fn shutdown_of_the_gate_loses_and_repeats_no_publication() {
     }
     assert_eq!(rest(&mut values).await, Vec::from_iter((0..200).map(Ok)));
 }
+
+#[tokio::test(start_paused = true)]
+async fn idle_subscription_beside_a_busy_key_resumes_without_a_gap() {
+    for gate_reads_busy_key in [false, true] {
+        let site = site(2, 1).await;
+        let publisher = TICKS.history_size(16 << 10).publisher(&site.members[0]).unwrap();
+        let pattern = if gate_reads_busy_key { "busy" } else { "other" };
+        let _other = TICKS.subscribe(site.gates[0].member(), pattern).await.unwrap();
+        let guest = till(&site, "a@shop").await;
+        let mut values = TICKS.subscribe(&guest, "all").await.unwrap().values();
+        publisher.publish("all", &1).unwrap();
+        for number in 0..3000 {
+            publisher.publish("busy", &number).unwrap();
+            if number % 20 == 0 {
+                sleep(millis(100)).await;
+            }
+        }
+        assert_eq!(rest(&mut values).await, [Ok(1)]);
+        renew(&site, &guest);
+        assert_eq!(rest(&mut values).await, []);
+        publisher.publish("all", &2).unwrap();
+        assert_eq!(rest(&mut values).await, [Ok(2)]);
+    }
+}
