@@ -11,17 +11,15 @@ use std::pin::Pin;
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker, ready};
 
-use distribute::__companion::{is_guest, silence};
-use distribute::{MailboxId, Message, Node, NodeId};
+use distribute::{MailboxId, Message, Node};
 use futures_core::Stream;
 use tokio::task::{JoinSet, coop};
-use tokio::time::{Instant, sleep_until};
 
 use self::table::Table;
 use crate::error::FeedError;
 use crate::event::{Change, FeedEvent, Gap};
 use crate::lock;
-use crate::subscriber::start::response_timeout;
+use crate::pinger::Pinger;
 use crate::subscription::{Subscribe, Subscription};
 use crate::task::Task;
 
@@ -68,9 +66,10 @@ impl<T> Drop for Writer<T> {
 
 impl<T: Message> Latest<T> {
     pub(crate) async fn start(node: &Node, subscribe: Subscribe<T>) -> Result<Self, FeedError> {
+        let pinger = Arc::new(Pinger::new(&subscribe.options));
         let (mut events, publishers) = subscribe.for_map().start().await?;
         let mut awaited = BTreeSet::from_iter(publishers);
-        let mut table = Table::new(!is_guest(node));
+        let mut table = Table::new();
         while !awaited.is_empty() {
             let (event, has_ended) = poll_fn(|context| events.poll_event(context)).await.ok_or(FeedError::Shutdown)?;
             // A publisher that overruns a map may stay faster than the path.
@@ -80,17 +79,17 @@ impl<T: Message> Latest<T> {
             table.apply(event, has_ended);
         }
         let shared = Arc::new(Mutex::new(Shared { table, reader: None, has_stopped: false }));
-        Ok(Self { _task: Task::spawn(node, keep_current(node.clone(), events, Writer(shared.clone()))), shared })
+        Ok(Self { _task: Task::spawn(node, keep_current(pinger, events, Writer(shared.clone()))), shared })
     }
 }
 
-async fn keep_current<T: Message>(node: Node, mut events: Subscription<T>, writer: Writer<T>) {
+async fn keep_current<T: Message>(pinger: Arc<Pinger>, mut events: Subscription<T>, writer: Writer<T>) {
     let mut pings = JoinSet::new();
     let mut to_confirm = lock(&writer.0).table.take_to_confirm();
     loop {
         for publisher in to_confirm {
-            let node = node.clone();
-            pings.spawn(async move { (responds(&node, publisher.node()).await, publisher) });
+            let pinger = pinger.clone();
+            pings.spawn(async move { (pinger.responds(publisher.node()).await, publisher) });
         }
         let input = tokio::select! {
             biased;
@@ -117,19 +116,6 @@ enum Input<T> {
     Event { event: FeedEvent<T>, has_ended: bool },
     Confirmed(MailboxId),
     Overdue(MailboxId),
-}
-
-/// Pings a node. A failure takes the whole timeout, so that the next ping can follow at once.
-async fn responds(node: &Node, peer: &NodeId) -> bool {
-    let limit = response_timeout(node, peer);
-    let started = Instant::now();
-    // Any acknowledgement counts. The response alone could come from a later generation.
-    let _ = node.ping(peer.name()).timeout(limit).await;
-    let has_responded = silence(node, peer).is_some_and(|silence| silence <= started.elapsed());
-    if !has_responded {
-        sleep_until(started + limit).await;
-    }
-    has_responded
 }
 
 impl<T: Clone> Latest<T> {

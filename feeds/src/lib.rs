@@ -59,6 +59,7 @@ mod window;
 mod error;
 mod event;
 mod key;
+mod pinger;
 mod protocol;
 mod resumption;
 pub mod stats;

@@ -39,7 +39,7 @@ use crate::{BoxFuture, TARGET};
 /// Dropping the future ends the subscription.
 #[must_use = "a subscription starts when it is awaited"]
 pub struct Subscribe<T> {
-    options: Options,
+    pub(crate) options: Options,
     value: PhantomData<fn() -> T>,
 }
 

@@ -112,7 +112,7 @@ pub(super) struct Receipt {
     pub(super) previous: Option<Tally>,
 }
 
-#[derive(Clone, Debug, Serialize, Deserialize, Message)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize, Message)]
 #[message(tag = "distribute.feeds.guest-interest")]
 pub(super) struct Interest {
     pub(super) pattern: String,
@@ -124,6 +124,8 @@ pub(super) struct Interest {
     pub(super) wants_hello: bool,
     /// Only for [`subscribe_2`].
     pub(super) resume: Option<Box<Resume>>,
+    /// A member that the gate pings before its hello. The response can then be [`Update::Silent`].
+    pub(super) ping: Option<NodeId>,
 }
 
 /// A moment on the clock of a gate.
@@ -185,6 +187,7 @@ pub(super) enum Update {
     /// The only response of a gate that serves [`subscribe_2`]. An older gate would count a call of that as a refusal.
     Hello(Hello),
     Ping,
+    Silent,
 }
 
 /// The first two variants apply to all later events. The others are the [contents](crate::queue::Content) of items.

@@ -4,14 +4,15 @@ use std::collections::{BTreeSet, VecDeque};
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use distribute::__companion::max_message_size;
 use distribute::guest::GATE;
 use distribute::message::Envelope;
 use distribute::rpc::{RequestSender, ResponseStream};
-use distribute::{MailboxId, Node};
+use distribute::{MailboxId, Node, NodeId};
 use tokio::sync::mpsc;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use super::bookmarks::Bookmarks;
 use super::protocol::{self, Event, Hello, Interest, Publication, Update};
@@ -19,6 +20,17 @@ use super::retry::{Failure, Retry, START_TIMEOUT};
 use crate::error::FeedError;
 use crate::queue::{Content, Item, Kind};
 use crate::task::Task;
+
+/// Time for which a map waits for a ping of its gate.
+const PING_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Returns whether the gate has pinged a member in vain. An older gate starts a subscription instead, so the pattern must be allowed.
+pub(crate) async fn is_silent_for_gate(node: &Node, feed: &str, pattern: &str, member: &NodeId) -> bool {
+    let interest =
+        Interest { pattern: pattern.to_owned(), wants_hello: true, ping: Some(member.clone()), ..Interest::default() };
+    let ask = async { node.call_stream(GATE, protocol::subscribe(feed), interest).await.ok()?.next().await };
+    matches!(timeout(PING_TIMEOUT, ask).await, Ok(Some(Ok(Update::Silent))))
+}
 
 /// The items of a subscription of a guest.
 pub(crate) struct GateEvents {
@@ -39,7 +51,7 @@ impl GateEvents {
             replays: kind == Kind::Replay,
             is_map: kind == Kind::Map,
             wants_hello: true,
-            resume: None,
+            ..Interest::default()
         };
         let mut caller =
             Caller { node: node.clone(), feed, interest, retry: Retry::new(&node), is_first: true, refused: None };

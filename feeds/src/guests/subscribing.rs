@@ -19,6 +19,7 @@ use super::{RULE_INTERVAL, pace, positions};
 use crate::error::{FeedError, check_node};
 use crate::feed::Feed;
 use crate::key::check_pattern;
+use crate::pinger::responds;
 use crate::queue::Kind;
 use crate::resumption::{Known, Resumption};
 use crate::subscription::{Options, RawSubscription};
@@ -100,6 +101,11 @@ impl Shared {
         pongs: Pongs,
         mut updates: StreamSender<Update>,
     ) -> Option<()> {
+        if let Some(member) = &interest.ping
+            && Box::pin(self.is_silent(member)).await
+        {
+            return updates.send(Update::Silent).await.ok();
+        }
         if interest.wants_hello && pongs.is_none() {
             let hello = Hello { gate: self.gate_id.clone(), time: self.started.elapsed() };
             return updates.send(Update::Hello(hello)).await.ok();
@@ -127,6 +133,12 @@ impl Shared {
             () = self.rule_changed(&pattern, true) => None,
             ended = self.run(interest, pongs, &mut updates) => ended,
         }
+    }
+
+    async fn is_silent(&self, member: &NodeId) -> bool {
+        pace(&self.rule.caller(), 1, 0).await;
+        // A guest must not choose other addresses.
+        self.member.membership().member(member.name()).is_some() && !responds(&self.member, member).await
     }
 
     async fn rule_changed(&self, pattern: &str, was_allowed: bool) {

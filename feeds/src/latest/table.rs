@@ -20,8 +20,6 @@ pub(super) struct Table<T> {
     changes: BTreeMap<u64, Arc<str>>,
     /// Increases with each use.
     time: u64,
-    /// Whether the node can reach the nodes of publishers. A guest cannot.
-    can_confirm: bool,
     confirmations: Confirmations,
     /// Number of the publishers that are complete.
     complete: usize,
@@ -38,13 +36,12 @@ struct Publisher {
 }
 
 impl<T> Table<T> {
-    pub(super) fn new(can_confirm: bool) -> Self {
+    pub(super) fn new() -> Self {
         Self {
             rows: BTreeMap::new(),
             publishers: BTreeMap::new(),
             changes: BTreeMap::new(),
             time: 0,
-            can_confirm,
             confirmations: Confirmations::default(),
             complete: 0,
         }
@@ -134,12 +131,12 @@ impl<T> Table<T> {
 
     /// Removes a value, and keeps the older values of dead publishers from returning.
     fn remove(&mut self, key: &Arc<str>, received_at: u64) {
-        let Self { can_confirm, time, .. } = *self;
+        let time = self.time;
         self.change(key, |row| {
             let uncovers = row.visible().is_some_and(|visible| visible.received_at == received_at);
             let removed = row.take(received_at);
             row.on_removed(received_at, time);
-            if can_confirm && (uncovers || removed.is_none()) && !row.is_empty() {
+            if (uncovers || removed.is_none()) && !row.is_empty() {
                 row.unconfirmed_before = received_at;
                 row.stand_in = removed.map(Box::new).or_else(|| row.stand_in.take());
             }

@@ -188,3 +188,24 @@ async fn idle_subscription_beside_a_busy_key_resumes_without_a_gap() {
         assert_eq!(rest(&mut values).await, [Ok(2)]);
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn removal_uncovers_only_the_value_of_a_live_publisher() {
+    for crashes in [false, true] {
+        let site = site(3, 1).await;
+        let [first, second] = [0, 1].map(|member| PRICES.publisher(&site.members[member]).unwrap());
+        first.publish("all", &1).unwrap();
+        sleep(secs(1)).await;
+        let mut prices = PRICES.latest(&till(&site, "a@shop").await, "all").await.unwrap();
+        let mut next = async |limit| Some(timeout(secs(limit), prices.next()).await.ok()??.1);
+        assert_eq!(next(1).await, Some(Some(1)));
+        if crashes {
+            site.world.network.kill(ip(1));
+        }
+        second.publish("all", &2).unwrap();
+        assert_eq!(next(1).await, Some(Some(2)));
+        second.remove("all").unwrap();
+        assert_eq!(next(1).await, Some((!crashes).then_some(1)));
+        assert_eq!(next(30).await, None);
+    }
+}
