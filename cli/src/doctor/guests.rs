@@ -96,6 +96,11 @@ fn of_gate(gate: &GateStats) -> Vec<Finding> {
                       The report of a lost entry ends after ten minutes.";
         findings.push(Finding::new(Problem, "revocations-unavailable", &gate.name, error, advice));
     }
+    if gate.is_cut_off {
+        let text = format!("its member is cut off from the cluster, and it has {} guests", gate.guests);
+        let advice = "Guests move if they reach a better gate. If hosts are lost for good, restart this member.";
+        findings.push(Finding::new(Problem, "gate-cut-off", &gate.name, text, advice));
+    }
     if gate.earliest_expiry.is_some_and(|at| at < SystemTime::now() + SOON) {
         let text = format!("a credential expires at {}", expiry(gate.earliest_expiry));
         let advice = "`distribute guests` lists each expiry. An expired guest cannot connect for its renewal.";
@@ -112,4 +117,18 @@ fn of_gate(gate: &GateStats) -> Vec<Finding> {
         ));
     }
     findings
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn gate_that_is_cut_off_is_a_finding() {
+        let of_0_1_3 = serde_json::json!({ "name": "gate@host:1", "guests": 3, "refusals": {} });
+        let mut gate: GateStats = serde_json::from_value(of_0_1_3).unwrap();
+        assert!(of_gate(&gate).is_empty());
+        gate.is_cut_off = true;
+        assert_eq!(of_gate(&gate)[0].cause, "gate-cut-off");
+    }
 }

@@ -52,6 +52,9 @@ pub struct GateStats {
     pub refusals: BTreeMap<String, u64>,
     /// The guest and the reason of the latest refusal.
     pub last_refusal: Option<String>,
+    /// Whether it reports [`GateCutOff`](crate::membership::HealthIssue::GateCutOff).
+    #[serde(default)]
+    pub is_cut_off: bool,
 }
 
 impl InspectionClient {
@@ -83,6 +86,7 @@ pub(super) fn of_gate(gate: &Shared) -> GateStats {
     let grants = sessions.iter().filter_map(|session| session.grant.as_ref()).filter(|grant| !grant.only_inspects());
     let refusals = lock(&state.refusals).clone();
     let revocations = state.lists.borrow().digest.clone();
+    let is_cut_off = lock(&state.impairment).announced() > 0;
     GateStats {
         name: gate.id().name().clone(),
         guests: sessions.len() as u64,
@@ -91,6 +95,7 @@ pub(super) fn of_gate(gate: &Shared) -> GateStats {
         revocations_error: state.list_fault(),
         refusals: refusals.by_cause,
         last_refusal: refusals.last,
+        is_cut_off,
     }
 }
 

@@ -18,6 +18,7 @@ async fn check_leaves(guest: &Node, gate: &Gate) {
     within(secs(60), until("the guest is at another gate", has_moved)).await;
     kit::print_measurement(format!("a guest has left its gate after {:?}", started.elapsed()));
     assert_eq!(gate.node().health().issues(), [HealthIssue::GateCutOff]);
+    assert!(gate.stats().is_cut_off);
 }
 
 #[tokio::test(start_paused = true)]
