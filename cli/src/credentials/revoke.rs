@@ -26,7 +26,7 @@ pub(crate) struct Revoke {
     /// Creates the file if it does not exist.
     #[arg(long)]
     create: bool,
-    /// Revokes this credential and the earlier ones of its name, but no later one.
+    /// Revokes this credential, its renewals and the earlier ones of its name, but no later one from `guest new`.
     #[arg(long, value_name = "FILE", group = "entries")]
     credential: Vec<PathBuf>,
     /// Revokes only the credentials that were issued until this time, such as `2026-01-02T03:04:05.678Z`.

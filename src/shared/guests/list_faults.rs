@@ -36,7 +36,7 @@ impl ListFaults {
         let entries = 1 + lost.count();
         tracing::warn!(target: target::TRUST, %guest, entries, "revocations were lost or lowered");
         let text = format!(
-            "a new list has lost or lowered the entry of {guest} ({entries} in total), so revoked credentials are valid again"
+            "a new list has lost or lowered the entry of {guest} ({entries} in total), which made revoked credentials valid again"
         );
         self.loss = Some((Instant::now(), text));
     }
