@@ -5,5 +5,6 @@ pub(crate) mod groups;
 pub(crate) mod members;
 pub(crate) mod names;
 pub(crate) mod publications;
+pub(crate) mod reunions;
 pub(crate) mod sessions;
 pub(crate) mod subscription;

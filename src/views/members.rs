@@ -10,6 +10,7 @@ use tokio::sync::watch;
 use crate::id::{NodeId, NodeName};
 use crate::proto::membership::{Member, MemberChange, MemberState};
 use crate::util::sync::lock;
+use crate::views::reunions::Reunions;
 use crate::views::subscription::{Event, Subscribers, Subscription};
 
 /// Event of a subscription to the membership. The snapshot contains all known members, sorted by name, including this
@@ -49,6 +50,7 @@ struct State {
     died: BTreeMap<NodeName, Instant>,
     /// The dead members whose process has ended.
     ended: BTreeSet<NodeName>,
+    reunions: Reunions,
     /// Time at which a node last found no room, in this list or in that of a peer.
     overflowed: Option<Instant>,
     unreachable: Option<Unreachable>,
@@ -84,6 +86,7 @@ impl MemberView {
             dialable: BTreeSet::new(),
             died: BTreeMap::new(),
             ended: BTreeSet::new(),
+            reunions: Reunions::default(),
             overflowed: None,
             unreachable: None,
             subscribers: Subscribers::default(),
@@ -237,6 +240,11 @@ impl MemberView {
         member.state == MemberState::Left || state.ended.contains(node.name())
     }
 
+    /// Returns whether a member has appeared at the end of an outage, and after this time.
+    pub(crate) fn was_found_after(&self, member: &NodeName, time: Instant) -> bool {
+        lock(&self.state).reunions.found_at(member).is_some_and(|at| time < at)
+    }
+
     pub(crate) fn is_closed(&self) -> bool {
         lock(&self.state).is_closed
     }
@@ -274,13 +282,20 @@ impl State {
                 if self.members.get(member.id.name()) == Some(member) {
                     return false;
                 }
+                self.reunions.on_joined(member.id.name(), now);
                 member
             }
-            MemberChange::Superseded { member, .. }
-            | MemberChange::Suspected { member, .. }
+            MemberChange::Superseded { member, .. } => {
+                self.reunions.on_joined(member.id.name(), now);
+                member
+            }
+            MemberChange::Returned(member) => {
+                self.reunions.on_returned(now);
+                member
+            }
+            MemberChange::Suspected { member, .. }
             | MemberChange::Refuted(member)
             | MemberChange::Died { member, .. }
-            | MemberChange::Returned(member)
             | MemberChange::Left(member)
             | MemberChange::Updated(member) => member,
             MemberChange::Forgotten(id) => {
@@ -288,8 +303,12 @@ impl State {
                     self.members.remove(id.name());
                     self.live.remove(id.name());
                     self.dialable.remove(id.name());
-                    self.died.remove(id.name());
-                    self.ended.remove(id.name());
+                    self.reunions.forget(id.name());
+                    let was_dead = self.died.remove(id.name()).is_some();
+                    let has_ended = self.ended.remove(id.name());
+                    if was_dead && !has_ended && self.live.len() == 1 {
+                        self.reunions.on_lost_all();
+                    }
                 }
                 return true;
             }

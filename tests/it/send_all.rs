@@ -611,3 +611,49 @@ async fn sender_that_is_replaced_during_an_outage_leaves_a_gap_of_unknown_size()
         assert_eq!([next(&mut member).await, next(&mut member).await], [(1, is_cut.into()), (2, 0)]);
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn sender_that_starts_during_an_outage_leaves_a_gap_of_unknown_size() {
+    for outage in [0, 30, 900] {
+        let mut room = Room::new(2, Config::default()).await;
+        let mut member = room.join(1).await;
+        if outage > 0 {
+            room.world.network.partition(&[ip(1), ip(3)], &[ip(2)]);
+        }
+        sleep(secs(outage)).await;
+        let sender = room.world.builder("new", 3).join(room.nodes[0].name()).start().await.unwrap();
+        room.nodes.insert(0, sender);
+        room.world.network.heal_all();
+        until("the member is known", || room.nodes[0].groups().count(ROOM) == 1).await;
+        sleep(secs(5)).await;
+        let mut later = room.join(2).await;
+        room.send_many(1..3, 4).await;
+        assert_eq!([next(&mut member).await, next(&mut member).await], [(1, outage.min(1)), (2, 0)]);
+        expect(&mut later, 1..3, Duration::ZERO).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn sender_that_ends_during_an_outage_leaves_a_gap_of_unknown_size() {
+    for ends in [false, true] {
+        let room = Room::new(3, Config::default()).await;
+        let mut member = room.join(1).await;
+        for sender in [0, 2] {
+            until("the member is known", || room.nodes[sender].groups().count(ROOM) == 1).await;
+            room.nodes[sender].groups().send_all(ROOM, &value(0, 4)).await.unwrap();
+            assert_eq!(next(&mut member).await, (0, 0));
+        }
+        room.world.network.partition(&[ip(1), ip(3)], &[ip(2)]);
+        sleep(secs(30)).await;
+        if ends {
+            room.nodes[2].shutdown().await;
+        }
+        room.world.network.heal_all();
+        until("the member has returned", || room.nodes[0].groups().count(ROOM) == 1).await;
+        for (pause, gap) in [(0, 0), (9, 0), (1, ends.into()), (20, 0)] {
+            sleep(secs(pause)).await;
+            room.send(1, 4).await;
+            assert_eq!(next(&mut member).await, (1, gap));
+        }
+    }
+}

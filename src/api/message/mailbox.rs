@@ -187,10 +187,11 @@ impl<M: Message> Mailbox<M> {
     /// [skipped](crate::groups::SendAll#slow-members), lost with a session, or sent while their sender considered this node dead.
     ///
     /// After an outage above [`dead_retention`](crate::config::MembershipConfig::dead_retention), or one of more than 1,024 nodes,
-    /// the size of a gap may be unknown. The result is then at least 1. If a sender has ended after the loss of its session,
-    /// such a gap precedes the first broadcast of the next new sender.
+    /// the size of a gap may be unknown. The result is then at least 1. A sender that has started during an outage
+    /// causes such a gap before its first broadcast, even if it has sent none earlier. One that has ended during an outage causes
+    /// it before the first broadcast of a new sender, or 10 s after the first one of a sender that has returned.
     ///
-    /// Broadcasts do not count until their sender has received the
+    /// Otherwise, broadcasts do not count until their sender has received the
     /// join of the mailbox. Senders of version 0.1.3 count none for a dead node, and earlier ones report no gaps.
     #[doc(alias = "lagged")]
     pub fn take_missed(&mut self) -> u64 {

@@ -3,22 +3,27 @@
 use std::num::NonZeroU64;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
+use std::time::Instant;
 
 use crate::id::NodeId;
 use crate::session::Session;
 use crate::session::batch::MessageBatch;
 use crate::shared::Shared;
+use crate::util::clock::now;
+use crate::views::reunions::REUNION_TIME;
 use crate::wire::Capability;
 
 /// Number of senders from which departed ones are removed.
 const MIN_PRUNED: usize = 4;
 
-#[derive(Default)]
 pub(super) struct MissedBroadcasts {
     /// Number of missed broadcasts that the application has not taken.
     count: u64,
     /// Sorted by node. Most mailboxes have few senders, and the limits on members and sessions bound the others.
     senders: Vec<Sender>,
+    created: Instant,
+    /// After the return of one sender, the time from which the others that have not returned count as ended.
+    reunion_ends: Option<Instant>,
 }
 
 struct Sender {
@@ -32,6 +37,10 @@ struct Sender {
 }
 
 impl MissedBroadcasts {
+    pub(super) fn new() -> Self {
+        Self { count: 0, senders: Vec::new(), created: now(), reunion_ends: None }
+    }
+
     pub(super) fn take(&mut self) -> u64 {
         std::mem::take(&mut self.count)
     }
@@ -62,6 +71,12 @@ impl MissedBroadcasts {
         };
         sender.position = position + if batch.is_broadcast { batch.unread() } else { 0 };
         self.add(missed);
+        if !is_same_session {
+            self.reunion_ends = Some(now() + REUNION_TIME);
+        } else if self.reunion_ends.take_if(|end| *end <= now()).is_some() {
+            let lost = self.take_lost_senders(&batch.from.peer, shared);
+            self.add(lost);
+        }
     }
 
     fn sender(&mut self, batch: &MessageBatch, shared: &Shared) -> &mut Sender {
@@ -69,7 +84,10 @@ impl MissedBroadcasts {
         if let Ok(at) = self.senders.binary_search_by(|sender| sender.node.cmp(node)) {
             return &mut self.senders[at];
         }
-        self.count_lost_senders(node, shared);
+        let lost = self.take_lost_senders(node, shared);
+        // Without a position, it has not known this mailbox during the outage.
+        let has_started_unseen = batch.position.is_none() && shared.members.was_found_after(node.name(), self.created);
+        self.add(lost.max(has_started_unseen.into()));
         if self.senders.len() == self.senders.capacity() {
             if self.senders.len() >= MIN_PRUNED {
                 self.senders.retain(|sender| sender.session.strong_count() > 0 || shared.may_return(&sender.node));
@@ -83,16 +101,18 @@ impl MissedBroadcasts {
         &mut self.senders[at]
     }
 
-    /// Counts a gap of unknown size for each sender that has ended after the loss of its session. Its successor has no count.
+    /// Returns the number of senders that have ended after the loss of their session. Each leaves one gap of unknown size.
     #[cold]
-    fn count_lost_senders(&mut self, new: &NodeId, shared: &Shared) {
+    fn take_lost_senders(&mut self, present: &NodeId, shared: &Shared) -> u64 {
+        let mut lost = 0;
         for Sender { node, is_lost, .. } in &mut self.senders {
             let is_member =
                 || shared.members.member(node.name()).is_some_and(|it| it.id == *node && it.state.is_live());
-            let has_ended = || node.name() == new.name() || !is_member();
+            let has_ended = || node != present && (node.name() == present.name() || !is_member());
             if is_lost.take_if(|is_lost| is_lost.load(Ordering::Relaxed) && has_ended()).is_some() {
-                self.count = self.count.saturating_add(1);
+                lost += 1;
             }
         }
+        lost
     }
 }

@@ -71,7 +71,7 @@ impl Reader {
             unreturned: UnreturnedCredit::default(),
             calls: ReadCalls::default(),
             undecodable: 0,
-            missed: MissedBroadcasts::default(),
+            missed: MissedBroadcasts::new(),
             on_undecodable: None,
             ending: CloseCause::Closed,
         })
