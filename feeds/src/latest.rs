@@ -15,7 +15,7 @@ use distribute::{MailboxId, Message, Node};
 use futures_core::Stream;
 use tokio::task::{JoinSet, coop};
 
-use self::table::Table;
+use self::table::{Details, Table};
 use crate::error::FeedError;
 use crate::event::{Change, FeedEvent, Gap};
 use crate::lock;
@@ -71,12 +71,15 @@ impl<T: Message> Latest<T> {
         let mut awaited = BTreeSet::from_iter(publishers);
         let mut table = Table::new();
         while !awaited.is_empty() {
-            let (event, has_ended) = poll_fn(|context| events.poll_event(context)).await.ok_or(FeedError::Shutdown)?;
+            let (event, details) =
+                poll_fn(|context| events.poll_event(context, Details::of)).await.ok_or(FeedError::Shutdown)?;
             // A publisher that overruns a map may stay faster than the path.
-            if has_ended || matches!(event.change, Change::Current | Change::Interrupted | Change::Gap(Gap::Overrun)) {
+            if details.has_ended
+                || matches!(event.change, Change::Current | Change::Interrupted | Change::Gap(Gap::Overrun))
+            {
                 awaited.remove(&event.publisher);
             }
-            table.apply(event, has_ended);
+            table.apply(event, details);
         }
         let shared = Arc::new(Mutex::new(Shared { table, reader: None, has_stopped: false }));
         Ok(Self { _task: Task::spawn(node, keep_current(pinger, events, Writer(shared.clone()))), shared })
@@ -96,14 +99,14 @@ async fn keep_current<T: Message>(pinger: Arc<Pinger>, mut events: Subscription<
             Some(Ok((has_responded, publisher))) = pings.join_next(), if !pings.is_empty() => {
                 if has_responded { Input::Confirmed(publisher) } else { Input::Overdue(publisher) }
             }
-            event = poll_fn(|context| events.poll_event(context)) => match event {
-                Some((event, has_ended)) => Input::Event { event, has_ended },
+            event = poll_fn(|context| events.poll_event(context, Details::of)) => match event {
+                Some((event, details)) => Input::Event { event, details },
                 None => return,
             },
         };
         to_confirm = change(&writer.0, |Shared { table, .. }| {
             match input {
-                Input::Event { event, has_ended } => table.apply(event, has_ended),
+                Input::Event { event, details } => table.apply(event, details),
                 Input::Confirmed(publisher) => table.on_confirmed(&publisher),
                 Input::Overdue(publisher) => table.on_confirmation_overdue(&publisher),
             }
@@ -113,7 +116,7 @@ async fn keep_current<T: Message>(pinger: Arc<Pinger>, mut events: Subscription<
 }
 
 enum Input<T> {
-    Event { event: FeedEvent<T>, has_ended: bool },
+    Event { event: FeedEvent<T>, details: Details },
     Confirmed(MailboxId),
     Overdue(MailboxId),
 }

@@ -240,14 +240,18 @@ impl<T: Message> Subscription<T> {
         Values(self)
     }
 
-    /// Also returns whether the publisher has ended.
-    pub(crate) fn poll_event(&mut self, context: &mut Context<'_>) -> Poll<Option<(FeedEvent<T>, bool)>> {
+    /// Also returns the result of `examine` for the undecoded event.
+    pub(crate) fn poll_event<R>(
+        &mut self,
+        context: &mut Context<'_>,
+        examine: impl FnOnce(&Content) -> R,
+    ) -> Poll<Option<(FeedEvent<T>, R)>> {
         let budget = ready!(coop::poll_proceed(context));
         let Some(Item { publisher, content, .. }) = ready!(self.raw.poll_item(context)) else {
             return Poll::Ready(None);
         };
         budget.made_progress();
-        let has_ended = matches!(content, Content::Ended);
+        let examined = examine(&content);
         let change = match content {
             Content::Value { key, header, body } => match self.raw.decode(header, body) {
                 Ok(value) => Change::Value { key, value },
@@ -266,7 +270,7 @@ impl<T: Message> Subscription<T> {
         if let Change::Gap(gap) = &change {
             self.raw.record(&publisher, gap);
         }
-        Poll::Ready(Some((FeedEvent { publisher, change }, has_ended)))
+        Poll::Ready(Some((FeedEvent { publisher, change }, examined)))
     }
 }
 
@@ -274,7 +278,7 @@ impl<T: Message> Stream for Subscription<T> {
     type Item = FeedEvent<T>;
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<FeedEvent<T>>> {
-        self.poll_event(context).map(|polled| polled.map(|(event, _)| event))
+        self.poll_event(context, |_| ()).map(|polled| polled.map(|(event, _)| event))
     }
 }
 
@@ -305,7 +309,7 @@ impl<T: Message> Stream for Values<T> {
     type Item = Result<(String, T), Gap>;
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        while let Some((event, _)) = ready!(self.0.poll_event(context)) {
+        while let Some((event, _)) = ready!(self.0.poll_event(context, |_| ())) {
             match event.change {
                 Change::Value { key, value } => return Poll::Ready(Some(Ok((key, value)))),
                 Change::Gap(gap) => return Poll::Ready(Some(Err(gap))),

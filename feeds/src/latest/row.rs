@@ -22,6 +22,7 @@ pub(super) struct Candidate<T> {
     pub(super) received_at: u64,
     /// Time at which its publisher has last become current.
     pub(super) confirmed_at: u64,
+    pub(super) digest: u64,
     pub(super) value: T,
 }
 

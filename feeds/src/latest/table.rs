@@ -1,6 +1,7 @@
 //! The values of all publishers by key, and the keys that have changed.
 
 use std::collections::BTreeMap;
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
 
 use distribute::MailboxId;
@@ -8,10 +9,30 @@ use distribute::MailboxId;
 use super::confirmations::{Confirmations, Keys};
 use super::row::{Candidate, Row, Standing};
 use crate::event::{Change, FeedEvent, Gap};
+use crate::queue::Content;
 
 /// Number of doubtful keys above which they do not outlast another reset. A path that is too slow for its publisher would
 /// collect them forever.
 const MAX_DOUBTFUL: usize = 1 << 20;
+
+/// The facts that a [`FeedEvent`] lacks.
+#[derive(Clone, Copy)]
+pub(super) struct Details {
+    /// Whether the publisher has ended.
+    pub(super) has_ended: bool,
+    /// Hash of the body of a value.
+    digest: u64,
+}
+
+impl Details {
+    pub(super) fn of(content: &Content) -> Self {
+        let digest = match content {
+            Content::Value { body, .. } => BuildHasherDefault::<DefaultHasher>::new().hash_one(body),
+            _ => 0,
+        };
+        Self { has_ended: matches!(content, Content::Ended), digest }
+    }
+}
 
 pub(super) struct Table<T> {
     rows: BTreeMap<Arc<str>, Row<T>>,
@@ -74,12 +95,12 @@ impl<T> Table<T> {
         Some(key)
     }
 
-    pub(super) fn apply(&mut self, FeedEvent { publisher: id, change }: FeedEvent<T>, has_ended: bool) {
+    pub(super) fn apply(&mut self, FeedEvent { publisher: id, change }: FeedEvent<T>, details: Details) {
         let mut publisher = self.publishers.remove(&id).unwrap_or_default();
         self.complete -= usize::from(publisher.is_complete);
         self.time += 1;
         match change {
-            Change::Value { key, value } => self.insert(&id, &mut publisher, &key.into(), value),
+            Change::Value { key, value } => self.insert(&id, &mut publisher, &key.into(), value, details.digest),
             Change::Removed { key } | Change::Gap(Gap::Undecodable { key, .. }) => {
                 let key = Arc::from(key);
                 let received_at = publisher.keys.remove(&key).or_else(|| publisher.doubtful.remove(&key));
@@ -106,7 +127,7 @@ impl<T> Table<T> {
                 publisher.doubtful.append(&mut publisher.keys);
             }
         }
-        if has_ended {
+        if details.has_ended {
             self.remove_doubtful(&mut publisher);
             self.confirmations.end(&id);
         } else {
@@ -115,18 +136,22 @@ impl<T> Table<T> {
         }
     }
 
-    fn insert(&mut self, id: &MailboxId, publisher: &mut Publisher, key: &Arc<str>, value: T) {
+    fn insert(&mut self, id: &MailboxId, publisher: &mut Publisher, key: &Arc<str>, value: T, digest: u64) {
         // This value is not outdated, although the others are until the publisher is current.
         let standing = publisher.standing.max(Standing::Starting);
         publisher.standing = standing;
-        let received_at = self.time;
-        let old = publisher.keys.insert(key.clone(), received_at).or_else(|| publisher.doubtful.remove(key));
+        let mut received_at = self.time;
+        let doubtful = publisher.doubtful.remove(key);
+        let old = doubtful.or_else(|| publisher.keys.get(key).copied());
         self.change(key, |row| {
-            if let Some(old) = old {
-                row.take(old);
+            let old = old.and_then(|old| row.take(old));
+            // A value that only arrives again must not overtake a newer one of another publisher.
+            if let Some(same) = old.filter(|old| doubtful.is_some() && old.digest == digest) {
+                received_at = same.received_at;
             }
-            row.insert(Candidate { publisher: id.clone(), standing, received_at, confirmed_at: 0, value });
+            row.insert(Candidate { publisher: id.clone(), standing, received_at, confirmed_at: 0, digest, value });
         });
+        publisher.keys.insert(key.clone(), received_at);
     }
 
     /// Removes a value, and keeps the older values of dead publishers from returning.

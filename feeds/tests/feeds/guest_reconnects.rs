@@ -209,3 +209,21 @@ async fn removal_uncovers_only_the_value_of_a_live_publisher() {
         assert_eq!(next(30).await, None);
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn reconnect_keeps_the_order_of_unchanged_values() {
+    let site = site(3, 1).await;
+    site.world.network.set_conditions_between(ip(1), ip(3), Conditions::default().latency(millis(60)));
+    let [far, near] = [0, 1].map(|member| PRICES.publisher(&site.members[member]).unwrap());
+    let guest = till(&site, "a@shop").await;
+    let prices = PRICES.latest(&guest, "all/*").await.unwrap();
+    for (publisher, value) in [(&far, 1), (&near, 2)] {
+        publisher.publish("all/same", &value).unwrap();
+        publisher.publish("all/changed", &value).unwrap();
+        until("the values arrive", || prices.get("all/changed") == Some(value)).await;
+    }
+    renew(&site, &guest);
+    far.publish("all/changed", &3).unwrap();
+    until("the map is current", || prices.is_complete() && prices.get("all/changed") == Some(3)).await;
+    assert_eq!(prices.get("all/same"), Some(2));
+}
