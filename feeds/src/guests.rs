@@ -7,6 +7,7 @@ mod drain;
 mod ledger;
 mod positions;
 mod publishing;
+mod restriction;
 mod subscribing;
 mod tallies;
 mod writer;

@@ -10,6 +10,7 @@ use distribute::{Bytes, Node};
 use super::protocol::{self, BATCH_LEN, BATCH_SIZE, Batch, Opening, Publication, Receipt, Ticket};
 use super::retry::{Failure, Retry, START_TIMEOUT};
 use crate::error::FeedError;
+use crate::key::matches;
 use crate::log::{Access, Found, Log};
 use crate::protocol::{Cursor, Record};
 use crate::source::Source;
@@ -111,11 +112,13 @@ async fn call(node: &Node, source: &Source, progress: &mut Progress) -> Result<I
                         Some(Pending { ticket, sent_before: sent, numbers, is_declined: receipt.is_none() });
                 }
                 sent += reader.numbers.len() as u64;
-                receipt.ok_or(Failure::Ended)??.refusal
+                let receipt = receipt.ok_or(Failure::Ended)??;
+                reader.allowed = receipt.allowed.or(reader.allowed);
+                receipt.refusal
             }
             Err(error) => Some(error.to_string()),
         };
-        on_receipt(source, reader.cursor.after, refusal);
+        on_receipt(source, reader.cursor.after, refusal.or(reader.refusal.take()));
     }
 }
 
@@ -150,6 +153,9 @@ struct Reader {
     has_gap: bool,
     /// Numbers of the publications in the last batch.
     numbers: Vec<u64>,
+    /// [`Receipt::allowed`], and the reason for the first key that it has kept out of the last batch.
+    allowed: Option<Vec<String>>,
+    refusal: Option<String>,
 }
 
 impl Reader {
@@ -165,7 +171,17 @@ impl Reader {
             true => Cursor::with_snapshot(if is_overrun { log.newest() } else { passed }),
             false => Cursor::after(passed),
         };
-        Self { cursor, header: None, max_size, keeps_latest, skipped_until: 0, has_gap, numbers: Vec::new() }
+        Self {
+            cursor,
+            header: None,
+            max_size,
+            keeps_latest,
+            skipped_until: 0,
+            has_gap,
+            numbers: Vec::new(),
+            allowed: None,
+            refusal: None,
+        }
     }
 
     /// Returns an error in place of a value that the gate cannot take, and `None` if the log has lost a removal.
@@ -179,6 +195,10 @@ impl Reader {
         let mut size = 0;
         for Found { number, record, is_replaced } in &read.records {
             self.has_gap |= *number > self.cursor.complete_after() + 1;
+            if self.refuses(record.key()) {
+                self.cursor.after = *number;
+                continue;
+            }
             let (header, body) = match record.record() {
                 Record::Value { .. } if *number <= self.skipped_until && *is_replaced => {
                     self.has_gap = true;
@@ -212,6 +232,16 @@ impl Reader {
         }
         self.cursor.after = read.end;
         Some(Ok(batch))
+    }
+
+    fn refuses(&mut self, key: &[u8]) -> bool {
+        let Some(allowed) = &self.allowed else { return false };
+        if allowed.iter().any(|pattern| matches(pattern.as_bytes(), key)) {
+            return false;
+        }
+        self.refusal
+            .get_or_insert_with(|| format!("{:?} is outside the keys of this guest", String::from_utf8_lossy(key)));
+        true
     }
 
     fn report_gap(&mut self, batch: &mut Batch) {

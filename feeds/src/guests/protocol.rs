@@ -110,6 +110,8 @@ pub(super) struct Receipt {
     /// Both respond to an [`Opening`]. An older gate sends neither.
     pub(super) ticket: Option<Ticket>,
     pub(super) previous: Option<Tally>,
+    /// Patterns outside of which the guest need not send keys, until the gate ends the call.
+    pub(super) allowed: Option<Vec<String>>,
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize, Message)]

@@ -1,6 +1,5 @@
 //! The handler that publishes for a guest.
 
-use std::convert::Infallible;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -14,6 +13,7 @@ use tokio::time::sleep;
 use super::drain::Drain;
 use super::ledger::{CallId, Ledger};
 use super::protocol::{self, BATCH_LEN, Batch, Opening, Publication, Receipt, Ticket};
+use super::restriction::Restriction;
 use super::tallies::{self, Tallies};
 use super::{RULE_INTERVAL, pace};
 use crate::error::FeedError;
@@ -35,7 +35,7 @@ impl<T: Message> Feed<T> {
     /// `keys` returns the [patterns](Self::subscribe) of the keys that a guest may write, as in
     /// `|guest| [format!("{guest}/**")]`. The gate decodes each value, and publishes it with one publisher of its member. It
     /// removes the latest values of a guest when that publisher or session of the guest ends. It calls `keys` for each batch and
-    /// every 5 s, and also removes the values that are no longer allowed.
+    /// every 5 s, and also removes the values that are no longer allowed. They return when they are allowed again.
     ///
     /// Each guest has a 64th of [`max_latest_size`](Self::max_latest_size), and the
     /// [rate](distribute::guest::GateBuilder::max_rate) of the gate.
@@ -73,19 +73,28 @@ struct Shared {
 }
 
 impl Shared {
-    fn remove_values(&self, call: CallId, selects: impl Fn(&str) -> bool) {
+    /// Returns whether there were any.
+    fn remove_values(&self, call: CallId, selects: impl Fn(&str) -> bool) -> bool {
         let mut ledger = lock(&self.ledger);
-        for key in ledger.take_keys(call, selects) {
+        let keys = ledger.take_keys(call, selects);
+        for key in &keys {
             // Fails only if the publisher ends, with all its keys.
-            let _ = self.publisher.remove(&key);
+            let _ = self.publisher.remove(key);
         }
+        !keys.is_empty()
     }
 
-    async fn enforce_rule(&self, call: CallId) -> Infallible {
+    /// Returns when the guest must send its values again.
+    async fn enforce_rule(&self, call: CallId, restriction: &Mutex<Restriction>) {
         loop {
             sleep(RULE_INTERVAL).await;
             let guest = self.rule.caller();
-            self.remove_values(call, |key| !guest.allows(key));
+            if lock(restriction).is_relaxed(guest.patterns()) {
+                return;
+            }
+            if self.remove_values(call, |key| !guest.allows(key)) {
+                lock(restriction).on_removal(guest.patterns());
+            }
         }
     }
 }
@@ -102,16 +111,18 @@ fn serve(gate: &Gate, shared: Shared) -> Result<(), FeedError> {
 async fn handle(shared: Arc<Shared>, requests: RequestStream<Batch>, responses: StreamSender<Receipt>) -> Option<()> {
     let guest = shared.rule.caller();
     let id = lock(&shared.ledger).start_call(guest.name.clone());
-    let mut call = Call { shared: shared.clone(), guest, id, header: None, serial: None };
+    let restriction = Mutex::default();
+    let mut call = Call { shared: &shared, restriction: &restriction, guest, id, header: None, serial: None };
     tokio::select! {
         biased;
-        never = shared.enforce_rule(id), if shared.publisher.source.settings.keeps_latest => match never {},
+        () = shared.enforce_rule(id, &restriction) => None,
         ended = call.run(requests, responses) => ended,
     }
 }
 
-struct Call {
-    shared: Arc<Shared>,
+struct Call<'a> {
+    shared: &'a Shared,
+    restriction: &'a Mutex<Restriction>,
     guest: GuestCall,
     id: CallId,
     header: Option<Envelope>,
@@ -131,7 +142,7 @@ impl From<String> for Failure {
     }
 }
 
-impl Call {
+impl Call<'_> {
     async fn run(&mut self, mut requests: RequestStream<Batch>, mut responses: StreamSender<Receipt>) -> Option<()> {
         loop {
             let mut batch = requests.next().await?.ok()?;
@@ -158,7 +169,7 @@ impl Call {
         };
         let serial = lock(&self.shared.tallies).start(self.guest.name.clone());
         self.serial = Some(serial);
-        Some(Receipt { refusal: None, ticket: Some(Ticket { member: member.id(), serial }), previous })
+        Some(Receipt { ticket: Some(Ticket { member: member.id(), serial }), previous, ..Receipt::default() })
     }
 
     async fn apply(&mut self, Batch { gaps, header, publications, discarded, .. }: Batch) -> Option<Receipt> {
@@ -172,6 +183,9 @@ impl Call {
         }
         for (place, publication) in (1..).zip(publications) {
             let checked = self.check(&publication).await;
+            if checked.is_err() && !self.guest.allows(&publication.key) {
+                receipt.allowed = lock(self.restriction).on_refusal(self.guest.patterns()).or(receipt.allowed);
+            }
             match self.count(|| self.publish(&publication.key, checked?)) {
                 Ok(()) => {}
                 Err(Failure::Refused(reason)) => _ = receipt.refusal.get_or_insert(reason),
@@ -248,7 +262,7 @@ impl Call {
     }
 
     fn write(&self, key: &str, envelope: Envelope) -> Result<(), FeedError> {
-        let Shared { publisher, ledger, .. } = &*self.shared;
+        let Shared { publisher, ledger, .. } = self.shared;
         let settings = publisher.source.settings;
         if !settings.keeps_latest {
             return publisher.publish(key, envelope);
@@ -265,7 +279,7 @@ impl Call {
     }
 }
 
-impl Drop for Call {
+impl Drop for Call<'_> {
     fn drop(&mut self) {
         self.shared.remove_values(self.id, |_| true);
         lock(&self.shared.ledger).end_call(self.id);

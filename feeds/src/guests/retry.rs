@@ -19,7 +19,7 @@ const LASTING: Duration = Duration::from_millis(1500);
 
 /// Number of refusals in a row after which the pauses are longer, and their factor. A device may pay for its traffic.
 const MANY_REFUSALS: u32 = 60;
-const SLOWDOWN: u32 = 12;
+const SLOWDOWN: u32 = 60;
 
 /// Reason for the end of a call.
 pub(super) enum Failure {

@@ -52,6 +52,27 @@ async fn open_publisher_follows_the_rule_and_loses_its_forbidden_values() {
     assert_refused(publisher.flush().await, "is outside");
     publisher.publish("bob/k", &2).unwrap();
     assert_eq!(publisher.flush().await, Ok(()));
+    rule.send_replace("ann/**");
+    sleep(secs(6)).await;
+    assert_eq!(prices.to_map(), map([("all", 1), ("ann/k", 2)]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn guest_stops_sending_forbidden_keys_until_the_rule_changes() {
+    let (site, rule) = site_with_rule().await;
+    let prices = PRICES.latest(&site.members[0], "**").await.unwrap();
+    let publisher = PRICES.publisher(&till(&site, "a@shop").await).unwrap();
+    for number in 1..=70 {
+        publisher.publish("bob/k", &number).unwrap();
+        publisher.publish("ann", &number).unwrap();
+        assert_refused(publisher.flush().await, r#""bob/k" is outside"#);
+        assert_eq!(site.gates[0].stats().refusals, map([("key", number.min(60))]));
+    }
+    sleep(secs(6)).await;
+    assert_eq!(prices.to_map(), map([("ann", 70)]));
+    rule.send_replace("bob/**");
+    sleep(secs(6)).await;
+    assert_eq!(prices.to_map(), map([("bob/k", 70)]));
 }
 
 #[tokio::test(start_paused = true)]
@@ -60,8 +81,8 @@ async fn lasting_refusal_is_retried_less_often() {
     let guest = site.guest(kit::gates::credential("a@shop").call("feed.prices.subscribe")).await;
     let _publisher = PRICES.publisher(&guest).unwrap();
     let mut counts = Vec::new();
-    for _ in 0..3 {
-        sleep(secs(300)).await;
+    for pause in [300, 300, 1500] {
+        sleep(secs(pause)).await;
         counts.push(site.gates[0].stats().refusals["permission"]);
     }
     assert!(counts[0] >= 30 && (2..=5).contains(&(counts[2] - counts[1])), "{counts:?}");
