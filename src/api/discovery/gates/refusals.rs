@@ -11,7 +11,10 @@ use crate::error::{ConnectError, TunnelStep};
 const LASTING: Duration = Duration::from_secs(20 * 60);
 
 /// Time between two turns, regardless of the number of seeds.
-const TURN_INTERVAL: Duration = Duration::from_secs(20 * 60);
+const TURN_INTERVAL: Duration = Duration::from_secs(10 * 60);
+
+/// One of this many turns is for the silent seeds. They need it only where probes are filtered.
+const SILENT_TURN: usize = 6;
 
 struct Record {
     seed: Seed,
@@ -36,7 +39,7 @@ pub(super) struct Refusals {
 
 impl Refusals {
     pub(super) fn new(now: Instant) -> Self {
-        Self { records: Vec::new(), recorded: now, turns: 0, next_turn: now + TURN_INTERVAL }
+        Self { records: Vec::new(), recorded: now, turns: 0, next_turn: now + LASTING }
     }
 
     pub(super) fn is_lasting(&self) -> bool {
@@ -65,12 +68,22 @@ impl Refusals {
 
     /// Leaves only the seed whose turn has come, and returns true. Between turns, removes the seeds whose refusal lasts.
     pub(super) fn select(&mut self, seeds: &mut Vec<Seed>, now: Instant) -> bool {
-        if now < self.next_turn || seeds.is_empty() {
-            seeds.retain(|seed| !self.records.iter().any(|record| record.seed == *seed && record.is_lasting()));
+        let is_refusing =
+            |seed: &mut Seed| self.records.iter().any(|record| record.seed == *seed && record.is_lasting());
+        let mut refusing: Vec<_> = seeds.extract_if(.., is_refusing).collect();
+        if now < self.next_turn || seeds.is_empty() && refusing.is_empty() {
             return false;
         }
-        seeds.sort();
-        *seeds = vec![seeds[self.turns % seeds.len()].clone()];
+        let rounds = self.turns / SILENT_TURN;
+        let (candidates, index) = if refusing.is_empty() {
+            (&mut *seeds, self.turns)
+        } else if !seeds.is_empty() && (self.turns + 1).is_multiple_of(SILENT_TURN) {
+            (&mut *seeds, rounds)
+        } else {
+            (&mut refusing, self.turns - rounds)
+        };
+        candidates.sort();
+        *seeds = vec![candidates[index % candidates.len()].clone()];
         self.turns += 1;
         self.next_turn = now + TURN_INTERVAL;
         true
@@ -121,11 +134,25 @@ mod tests {
     }
 
     #[test]
+    fn silent_seed_gets_every_sixth_turn() {
+        let start = Instant::now();
+        let mut refusals = Refusals::new(start);
+        let mut report = report(&ConnectError::NameInUse);
+        report.seeds[1].1 = JoinResult::Failed(ConnectError::ConnectionLost);
+        refusals.record(&report, start + LASTING);
+        for (turn, expected) in (0..).zip([0, 0, 0, 0, 0, 1, 0]) {
+            let mut selected = seeds();
+            refusals.select(&mut selected, start + LASTING + turn * TURN_INTERVAL);
+            assert_eq!(selected, seeds()[expected..=expected], "{turn}");
+        }
+    }
+
+    #[test]
     fn seeds_take_turns() {
         let start = Instant::now();
         let mut refusals = Refusals::new(start);
         refusals.record(&report(&ConnectError::NameInUse), start + LASTING);
-        for (second, expected) in [(1200, 0..1), (2399, 0..0), (2400, 1..2), (3600, 0..1)] {
+        for (second, expected) in [(1200, 0..1), (1799, 0..0), (1800, 1..2), (2400, 0..1)] {
             let mut selected = seeds();
             refusals.select(&mut selected, start + Duration::from_secs(second));
             assert_eq!(selected, seeds()[expected], "{second}");
