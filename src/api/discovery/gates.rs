@@ -137,11 +137,15 @@ impl Search {
         if is_move {
             sleep(backoff.next_delay()).await;
         }
+        let mut may_be_congested = false;
         loop {
-            let dials = self.plan_round(goal, &mut refusals).await;
-            if let Some(found) = Box::pin(self.run_round(uplink, dials)).await {
+            let mut dials = Box::new(self.plan_round(goal, &mut refusals).await);
+            dials.dials_silent_gate &= !may_be_congested;
+            if let Some(found) = Box::pin(self.run_round(uplink, &mut dials)).await {
                 return found;
             }
+            may_be_congested = dials.may_be_congested;
+            drop(dials);
             refusals.record(&self.joins.report(), Instant::now());
             if !is_move {
                 self.on_no_gate(uplink);
@@ -169,7 +173,7 @@ impl Search {
         Dials::new(self.shared.clone(), seeds, is_urgent || has_turn)
     }
 
-    async fn run_round(&self, uplink: &Uplink, mut dials: Dials) -> Option<Found> {
+    async fn run_round(&self, uplink: &Uplink, dials: &mut Dials) -> Option<Found> {
         while let Some((seed, dialled)) = dials.next().await {
             match async { start_session(&self.shared, uplink, dialled?).await }.await {
                 Ok(session) => return Some(Found { seed, session }),

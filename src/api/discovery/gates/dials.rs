@@ -40,9 +40,12 @@ pub(super) struct Dials {
     waiting: Vec<Seed>,
     has_tunnel: bool,
     /// Whether a gate is dialled without a response. That finds the cause, and works where probes are filtered.
-    dials_silent_gate: bool,
+    pub(super) dials_silent_gate: bool,
     /// Whether a gate has responded to probes but not to the dial. The network may then block QUIC to all gates.
     prefers_tunnel: bool,
+    /// Whether the dial of a gate that responds has timed out. Its packets may still delay the probes, so that a gate only seems
+    /// silent. A dial of that gate would compete with the next one.
+    pub(super) may_be_congested: bool,
     has_timed_out: bool,
     direct: Option<Dial>,
     tunnel: Option<Dial>,
@@ -58,6 +61,7 @@ impl Dials {
             has_tunnel,
             dials_silent_gate,
             prefers_tunnel: false,
+            may_be_congested: false,
             has_timed_out: false,
             direct: None,
             tunnel: None,
@@ -139,6 +143,10 @@ impl Dials {
         }
         let (seed, result) = finish(&mut self.direct).await?;
         self.prefers_tunnel = matches!(result, Err(ConnectError::Timeout(_) | ConnectError::PathTooNarrow(_)));
+        if matches!(result, Err(ConnectError::Timeout(_))) {
+            self.may_be_congested = true;
+            self.dials_silent_gate = false;
+        }
         Some((seed, result))
     }
 
