@@ -27,10 +27,15 @@ pub(crate) const MAX_READS: usize = 1024;
 /// Duration of a backlog from which early pages overtake it. They cost more than they save in a short burst.
 const OVERTAKING_DELAY: Duration = Duration::from_millis(250);
 
+/// Time after an early sweep in which a new backlog needs no such delay. A sweep ends the backlog, although the path stays full.
+const RELAPSE_TIME: Duration = Duration::from_secs(2);
+
 pub(crate) struct Pager {
     /// `None` if they have taken too much memory. The shared pages then have all keys.
     audiences: Option<Audiences>,
     backlog: Backlog,
+    /// Age of the publisher at which [`RELAPSE_TIME`] ends.
+    relapses_until: Duration,
     /// Age of the publisher at the last request for an early page.
     age: Duration,
     /// Whether a subscription was attached since the shared pages have last reached the newest publication.
@@ -63,6 +68,7 @@ impl Pager {
         Self {
             audiences: Some(Audiences::default()),
             backlog: Backlog::Empty,
+            relapses_until: Duration::ZERO,
             age: Duration::ZERO,
             has_stragglers: false,
             shared: None,
@@ -187,6 +193,9 @@ impl Pager {
         let Backlog::Lasting(overtaking) = &mut self.backlog else { return None };
         overtaking.search(audiences, self.history_size / 4, log);
         let (selector, draft) = overtaking.next_page(shared, audiences, &mut self.drafter, log)?;
+        if draft.is_sweep {
+            self.relapses_until = age + RELAPSE_TIME;
+        }
         let early = EarlyPage { pattern: selector.pattern.to_string(), next: draft.cursor };
         Some(Page { early: Some(early), ..self.announce(shared, draft) })
     }
@@ -291,6 +300,11 @@ impl Pager {
             _ if page.cursor.after == page.newest => {
                 self.backlog = Backlog::Empty;
                 self.has_stragglers = false;
+            }
+            Backlog::Empty if self.age < self.relapses_until => {
+                let mut overtaking = Overtaking::new(page.cursor.after, self.has_stragglers);
+                overtaking.on_shared_page(page);
+                self.backlog = Backlog::Lasting(Box::new(overtaking));
             }
             Backlog::Empty => self.backlog = Backlog::Since(self.age),
             Backlog::Lasting(overtaking) => overtaking.on_shared_page(page),

@@ -212,14 +212,16 @@ async fn map_starts_complete_at_any_rate_of_updates() {
 
 #[tokio::test(start_paused = true)]
 async fn short_lived_keys_do_not_delay_a_map() {
-    let mut path = Path::new(128, FEED).await;
-    let value = path.clock.stamp(0);
-    path.offer("hot", 1, 10, millis(10));
-    path.repeat(millis(2), move |publisher, round| {
-        publisher.publish(format!("{round:060}"), &value).unwrap();
-        publisher.remove(format!("{round:060}")).unwrap();
-    });
-    path.map("**").await.check(1, secs(2));
+    for kbit in [120, 128, 160] {
+        let mut path = Path::new(kbit, FEED).await;
+        let value = path.clock.stamp(0);
+        path.offer("hot", 1, 10, millis(10));
+        path.repeat(millis(2), move |publisher, round| {
+            publisher.publish(format!("{round:060}"), &value).unwrap();
+            publisher.remove(format!("{round:060}")).unwrap();
+        });
+        path.map("**").await.check(1, secs(2));
+    }
 }
 
 #[tokio::test(start_paused = true)]
