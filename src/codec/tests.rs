@@ -143,13 +143,13 @@ fn decoding_beyond_memory_limit_is_rejected() {
     // The last of the announced elements is refused before the first is read.
     assert!(matches!(decode::<Vec<u64>>(&body(max / 16), true), Err(CodecError::Malformed(_))));
     assert_eq!(decode::<Vec<u64>>(&body(max / 16 + 1), true), Err(too_large(3, 16)));
-    let text = size_of::<String>().max(16);
+    let text = size_of::<String>();
     let entry = 16 + text;
     assert!(matches!(decode::<HashMap<u8, String>>(&body(max / entry), true), Err(CodecError::Malformed(_))));
     let entries = [&body(max / entry + 1)[..], &[0, 0]].concat();
     assert!(matches!(decode::<HashMap<u8, String>>(&entries, true), Err(CodecError::Malformed(_))));
     let entries = [&body(max / entry + 8)[..], &[0, 0]].concat();
-    assert_eq!(decode::<HashMap<u8, String>>(&entries, true), Err(too_large(5, text)));
+    assert_eq!(decode::<HashMap<u8, String>>(&entries, true), Err(too_large(5, text.max(16))));
 }
 
 #[test]

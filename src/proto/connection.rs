@@ -438,8 +438,10 @@ mod tests {
             for _ in 0..200 {
                 let event = now + Duration::from_millis(rng.u64(0..4000));
                 while let Some(due) = connection.poll_timeout().filter(|due| *due <= event) {
-                    assert!(due >= now, "seed {seed}: the timeout is in the past");
-                    now = due;
+                    // The idle time can pass during the wait for a pong.
+                    let has_become_idle = !connection.is_waiting() && last_packet == now;
+                    assert!(due >= now || has_become_idle, "seed {seed}: the timeout is in the past");
+                    now = now.max(due);
                     let outputs = connection.handle_timeout(now);
                     assert_eq!(outputs.len(), 1, "seed {seed}: a timeout must have one output");
                     if let [Output::Close(code)] = outputs[..] {
@@ -458,7 +460,7 @@ mod tests {
                 match rng.u8(0..13) {
                     12 => connection.on_use(now),
                     0..=2 => connection.on_write(now),
-                    3 => connection.calls_open(rng.usize(0..2), now),
+                    3 => connection.calls_open(rng.u32(0..2) as usize, now),
                     4 => drop(connection.start_goaway(CloseCode::IDLE, now)),
                     5..=7 => {
                         connection.pong(connection.ping_seq, now);
