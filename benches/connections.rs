@@ -7,12 +7,8 @@ use std::time::{Duration, Instant};
 
 use distribute::node::{SessionChange, SessionEvent};
 use distribute::{Cookie, Event, Node, Subscription};
-
-use crate::measure::{median, resident_kib};
-use crate::raw::{Identity, Raw};
-
-mod measure;
-mod raw;
+use measure::figures::{median, resident_kib};
+use measure::raw::{Identity, Raw};
 
 const ROUNDS: usize = 7;
 const DIALS: usize = 60;

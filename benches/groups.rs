@@ -9,11 +9,7 @@ use std::time::{Duration, Instant};
 
 use distribute::internals::set_member;
 use distribute::{Bytes, Config, Cookie, Group, Mailbox, Node, sim};
-
-use crate::measure::median;
-
-#[allow(dead_code, reason = "other benchmarks use the rest")]
-mod measure;
+use measure::figures::{median, percentile};
 
 const GROUP: Group<Bytes> = Group::new("bench");
 const BODY: usize = 100;
@@ -101,8 +97,7 @@ async fn print_times(nodes: usize, members: usize, rounds: usize, bytes: u64) {
         acked.push(until_acked);
         read.push(until_read);
     }
-    acked.sort_by(f64::total_cmp);
-    let p99 = acked[acked.len() * 99 / 100];
+    let p99 = percentile(acked.clone(), 99);
     println!(
         "{nodes:>6} {members:>8} {:>11.0} us {p99:>11.0} us {:>11.0} us {bytes:>12} {:>14}",
         median(acked),

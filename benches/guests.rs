@@ -12,16 +12,10 @@ use distribute::{Cookie, Node, NodeName};
 use distribute_feeds::{Feed, Latest};
 use futures_util::{StreamExt, stream};
 use kit::ports::reserve_name;
+use measure::child::{CHILD, Process, answer, read};
+use measure::{figures, machine};
 use rustix::process::{Pid, Resource, Rlimit, Signal, getrlimit, kill_process, setrlimit};
-use rustix::time::{ClockId, clock_gettime};
 use serde::{Deserialize, Serialize};
-
-use crate::child::{CHILD, Process, answer, read};
-
-#[path = "measure/child.rs"]
-mod child;
-#[expect(dead_code, reason = "this benchmark has one round")]
-mod measure;
 
 const PRICES: Feed<u64> = Feed::new("prices").keep_latest();
 
@@ -45,10 +39,6 @@ struct Report {
 
 fn main() {
     if std::env::args().any(|argument| argument == CHILD) { member() } else { guests() }
-}
-
-fn cpu_seconds() -> f64 {
-    Duration::try_from(clock_gettime(ClockId::ProcessCPUTime)).unwrap().as_secs_f64()
 }
 
 #[tokio::main]
@@ -80,9 +70,9 @@ async fn guests() {
     let mut victim = cluster.members.pop().unwrap();
     let displaced = report(&mut victim).guests;
     kill_process(Pid::from_raw(victim.id() as i32).unwrap(), Signal::KILL).unwrap();
-    let cpu = cpu_seconds();
+    let cpu = machine::cpu().as_secs_f64();
     let returned = cluster.publish(0, &mut guests).await;
-    let load = (cpu_seconds() - cpu) / returned.as_secs_f64();
+    let load = (machine::cpu().as_secs_f64() - cpu) / returned.as_secs_f64();
     let has_stayed = leadership.is_some() && report(&mut cluster.members[0]).leadership == leadership;
     println!(
         "a gate with {displaced} guests is killed: all have the next value after {returned:.1?}; the leader stays: {has_stayed}"
@@ -182,8 +172,8 @@ async fn member() {
             prices.publish("tea", &price).unwrap();
         }
         answer(Report {
-            kib: measure::resident_kib(),
-            cpu: cpu_seconds(),
+            kib: figures::resident_kib(),
+            cpu: machine::cpu().as_secs_f64(),
             guests: gate.stats().guests,
             leadership: election.leader().map(|leader| leader.token.to_string()),
         });

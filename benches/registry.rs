@@ -16,11 +16,8 @@ use std::time::{Duration, Instant};
 use distribute::internals::set_name;
 use distribute::registry::{NameEvent, NameFamily, NameFilter};
 use distribute::{Cookie, Mailbox, Name, Node};
+use measure::figures::{median, percentile, resident_kib};
 use tokio::task::JoinSet;
-
-use crate::measure::{median, resident_kib};
-
-mod measure;
 
 const NUMBERS: NameFamily<u64> = NameFamily::new("number");
 const MANY: usize = 100_000;
@@ -257,12 +254,6 @@ async fn many() {
 async fn shutdown(nodes: Vec<Node>) {
     let shutdowns: JoinSet<_> = nodes.into_iter().map(|node| async move { node.shutdown().await }).collect();
     shutdowns.join_all().await;
-}
-
-/// Returns a percentile of the values.
-fn percentile(mut values: Vec<f64>, percent: usize) -> f64 {
-    values.sort_by(f64::total_cmp);
-    values[(values.len() * percent / 100).min(values.len() - 1)]
 }
 
 /// Returns the number of bytes sent on the loopback device, by all processes. The machine should be idle.

@@ -15,11 +15,8 @@ use std::time::Instant;
 
 use distribute::rpc::{RequestStream, StreamSender};
 use distribute::{Address, Bytes, Cookie, Node, NodeName};
+use measure::figures::{median, peak_mib};
 use tokio::io::{AsyncReadExt, AsyncWrite, AsyncWriteExt, copy, sink};
-
-#[allow(dead_code, reason = "only a part is used")]
-#[path = "measure/mod.rs"]
-mod measure;
 
 const MIB: u64 = 1 << 20;
 const SIZE: u64 = 2000 * MIB;
@@ -64,12 +61,6 @@ impl Far for Server {
 async fn write_all(mut writer: impl AsyncWrite + Unpin) {
     copy(&mut tokio::io::repeat(7).take(SIZE), &mut writer).await.unwrap();
     writer.shutdown().await.unwrap();
-}
-
-fn peak_mib() -> f64 {
-    let status = std::fs::read_to_string("/proc/self/status").unwrap();
-    let line = status.lines().find(|line| line.starts_with("VmHWM:")).unwrap();
-    line.split_whitespace().nth(1).unwrap().parse::<f64>().unwrap() / 1024.0
 }
 
 /// Returns MiB per second, and the peak memory of the caller and of the callee in MiB.
@@ -142,8 +133,8 @@ async fn main() {
         "| 2,000 MiB | MiB/s | ratio to messages | to chunks | peak memory of caller, callee |\n|---|---:|---:|---:|---:|"
     );
     for (at, case) in CASES.iter().enumerate() {
-        let rate = measure::median(rounds.iter().map(|round| round[at][0]).collect());
-        let ratio = |to: usize| measure::median(rounds.iter().map(|round| round[at][0] / round[to][0]).collect());
+        let rate = median(rounds.iter().map(|round| round[at][0]).collect());
+        let ratio = |to: usize| median(rounds.iter().map(|round| round[at][0] / round[to][0]).collect());
         let [caller, callee] = [1, 2].map(|side| rounds.iter().map(|round| round[at][side]).fold(0.0, f64::max));
         println!("| {case} | {rate:.0} | {:.2} | {:.2} | {caller:.0} MiB, {callee:.0} MiB |", ratio(0), ratio(1));
     }

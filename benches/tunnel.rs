@@ -7,14 +7,10 @@ use std::time::Duration;
 use distribute::node::NodeBuilder;
 use distribute::stats::Route;
 use distribute::{Bytes, Cookie, Method, Node, NodeName};
-use rustix::time::{ClockId, clock_gettime};
+use measure::figures::median;
+use measure::machine;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
-
-use crate::measure::median;
-
-#[allow(dead_code, reason = "other benchmarks use the rest")]
-mod measure;
 
 const SERVER: &str = "server@203.0.113.1:4370";
 const MEMBER: &str = "member@203.0.113.1:4371";
@@ -68,7 +64,7 @@ fn members() -> [NodeName; 2] {
 async fn serve(builder: NodeBuilder) {
     let node = builder.start().await.unwrap();
     node.handle(FETCH, |size| async move { Bytes::from_static(&PAYLOAD[..size as usize]) }).unwrap();
-    node.handle(CPU_SECONDS, |()| async { cpu_seconds() }).unwrap();
+    node.handle(CPU_SECONDS, |()| async { machine::cpu().as_secs_f64() }).unwrap();
     let observed = node.clone();
     node.handle(SUSPICIONS, move |()| std::future::ready(suspicions(&observed))).unwrap();
     node.handle_stream(DOWNLOAD, |(), mut chunks| async move {
@@ -84,16 +80,12 @@ fn suspicions(node: &Node) -> u64 {
     node.stats().membership.suspicions
 }
 
-fn cpu_seconds() -> f64 {
-    Duration::try_from(clock_gettime(ClockId::ProcessCPUTime)).unwrap().as_secs_f64()
-}
-
 async fn cpu_seconds_of_all(node: &Node) -> f64 {
     let mut total = 0.0;
     for member in members() {
         total += node.call(&member, CPU_SECONDS, ()).await.unwrap();
     }
-    total + cpu_seconds()
+    total + machine::cpu().as_secs_f64()
 }
 
 async fn compare_cpu(direct: Node, tunnelled: Node) {

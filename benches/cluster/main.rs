@@ -12,10 +12,6 @@
 //! | `--partitions` | also measures how the halves of the cluster find each other after three partitions |
 //! | `--processes` | instead, runs processes on loopback, by default 200, and restarts each of them under calls |
 
-use std::time::Duration;
-
-use rustix::time::{ClockId, clock_gettime};
-
 mod processes;
 mod simulated;
 
@@ -43,9 +39,4 @@ fn main() {
     for (row, (title, _)) in columns[0].iter().enumerate() {
         println!("| {title} |{}", columns.iter().map(|column| format!(" {} |", column[row].1)).collect::<String>());
     }
-}
-
-/// Returns the CPU time of this process.
-fn cpu_time() -> Duration {
-    clock_gettime(ClockId::ProcessCPUTime).try_into().unwrap()
 }

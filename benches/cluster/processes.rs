@@ -5,6 +5,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use distribute::{Cookie, Group, Name, Node};
+use measure::figures::memory_kib;
 use tokio::io::AsyncReadExt;
 use tokio::runtime::Builder;
 use tokio::sync::watch;
@@ -74,9 +75,7 @@ impl Process {
     }
 
     fn resident_mb(&self) -> f64 {
-        let status = std::fs::read_to_string(format!("/proc/{}/status", self.0.id())).unwrap();
-        let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).unwrap();
-        line.trim().trim_end_matches(" kB").parse::<f64>().unwrap() * 1024.0 / 1e6
+        memory_kib(self.0.id(), "VmRSS") * 1024.0 / 1e6
     }
 }
 

@@ -8,9 +8,10 @@ use std::time::Duration;
 
 use distribute::sim::{Conditions, Nat, Network};
 use distribute::{Cookie, Group, Mailbox, Name, Node};
+use measure::machine;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use crate::{HEAP, cpu_time};
+use crate::HEAP;
 
 const GROUP: Group<u64> = Group::new("all");
 
@@ -60,7 +61,7 @@ pub(crate) fn run(size: usize, options: Options) -> Vec<(&'static str, String)> 
         let loss = if options.has_loss { 0.01 } else { 0.0 };
         network.set_conditions(Conditions::default().latency(Duration::from_micros(500)).loss(loss));
         network.report_closed_ports();
-        let started = (Instant::now(), std::time::Instant::now(), cpu_time());
+        let started = (Instant::now(), std::time::Instant::now(), machine::cpu());
         let (cookie, members, rows) = (Cookie::generate(), Vec::new(), Vec::new());
         let mut cluster = Cluster { network, cookie, options, members, size, started, idle_rate: 0.0, rows };
         let heap = HEAP.allocated();
@@ -71,7 +72,7 @@ pub(crate) fn run(size: usize, options: Options) -> Vec<(&'static str, String)> 
         if options.has_partitions {
             cluster.partitions().await;
         }
-        let (wall, cpu) = (started.1.elapsed().as_secs_f64(), (cpu_time() - started.2).as_secs_f64());
+        let (wall, cpu) = (started.1.elapsed().as_secs_f64(), (machine::cpu() - started.2).as_secs_f64());
         cluster.report("whole run: real time; CPU time", format!("{wall:.0} s; {cpu:.0} s"));
         cluster.rows
     })
@@ -87,7 +88,7 @@ fn seconds(time: Duration) -> String {
 
 impl Cluster {
     fn log(&self, text: &str) {
-        let (time, wall, cpu) = (self.started.0.elapsed(), self.started.1.elapsed(), cpu_time() - self.started.2);
+        let (time, wall, cpu) = (self.started.0.elapsed(), self.started.1.elapsed(), machine::cpu() - self.started.2);
         eprintln!("{} nodes, at {time:.1?} (real {wall:.0?}, CPU {cpu:.0?}): {text}", self.size);
     }
 
@@ -159,10 +160,10 @@ impl Cluster {
             sleep(Duration::from_secs(15)).await;
             self.log("waiting for unused connections to close");
         }
-        let (bytes, cpu, size) = (self.bytes(), cpu_time(), self.size as f64);
+        let (bytes, cpu, size) = (self.bytes(), machine::cpu(), self.size as f64);
         sleep(WINDOW).await;
         self.idle_rate = (self.bytes() - bytes) / size / WINDOW.as_secs_f64();
-        let cpu = (cpu_time() - cpu).as_secs_f64() / size / WINDOW.as_secs_f64();
+        let cpu = (machine::cpu() - cpu).as_secs_f64() / size / WINDOW.as_secs_f64();
         let heap = HEAP.allocated().saturating_sub(heap_before) as f64 / size;
         let (mut connections, mut most, mut suspicions) = (0, 0, 0);
         for Member { node, .. } in &self.members {

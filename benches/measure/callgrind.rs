@@ -10,10 +10,10 @@ use tempfile::TempDir;
 /// A program under callgrind. Each of its processes writes a profile whenever it prints a line.
 ///
 /// If the variable `KEEP_PROFILES` is set, the profiles stay in their directory, for `callgrind_annotate`.
-pub(crate) struct Callgrind(TempDir);
+pub struct Callgrind(TempDir);
 
 impl Callgrind {
-    pub(crate) fn new(program: &Path) -> Self {
+    pub fn new(program: &Path) -> Self {
         Command::new("valgrind").arg("--version").output().expect("valgrind is missing");
         let mut directory = TempDir::with_prefix("profiles-").unwrap();
         if std::env::var_os("KEEP_PROFILES").is_some() {
@@ -38,13 +38,13 @@ impl Callgrind {
     }
 
     /// Returns the program to start in place of the original one.
-    pub(crate) fn program(&self) -> PathBuf {
+    pub fn program(&self) -> PathBuf {
         self.0.path().join("run")
     }
 
     /// Returns the instructions of these processes per operation. `work` returns its number of operations. Each process
     /// must print a line before and after its part.
-    pub(crate) fn count(&self, processes: &[u32], work: impl FnOnce() -> f64) -> f64 {
+    pub fn count(&self, processes: &[u32], work: impl FnOnce() -> f64) -> f64 {
         let total = || processes.iter().map(|process| self.total_of(*process)).sum::<u64>();
         let before = total();
         let operations = work();

@@ -7,22 +7,22 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 /// The argument of a child.
-pub(crate) const CHILD: &str = "--child";
+pub const CHILD: &str = "--child";
 
-pub(crate) struct Process(Child, BufReader<ChildStdout>);
+pub struct Process(Child, BufReader<ChildStdout>);
 
 impl Process {
-    pub(crate) fn start(mut command: Command) -> Self {
+    pub fn start(mut command: Command) -> Self {
         let mut child = command.arg(CHILD).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
         let output = BufReader::new(child.stdout.take().unwrap());
         Self(child, output)
     }
 
-    pub(crate) fn id(&self) -> u32 {
+    pub fn id(&self) -> u32 {
         self.0.id()
     }
 
-    pub(crate) fn ask<T: DeserializeOwned>(&mut self, request: &impl Serialize) -> T {
+    pub fn ask<T: DeserializeOwned>(&mut self, request: &impl Serialize) -> T {
         writeln!(self.0.stdin.as_mut().unwrap(), "{}", serde_json::to_string(request).unwrap()).unwrap();
         read(&mut self.1).expect("a process has failed")
     }
@@ -34,10 +34,10 @@ impl Drop for Process {
     }
 }
 
-pub(crate) fn read<T: DeserializeOwned>(input: impl BufRead) -> Option<T> {
+pub fn read<T: DeserializeOwned>(input: impl BufRead) -> Option<T> {
     serde_json::from_str(&input.lines().next()?.ok()?).ok()
 }
 
-pub(crate) fn answer(value: impl Serialize) {
+pub fn answer(value: impl Serialize) {
     println!("{}", serde_json::to_string(&value).unwrap());
 }

@@ -4,12 +4,12 @@ use std::fs;
 use std::io::Read;
 use std::process::{Child, Command, Stdio};
 
-pub(crate) const HEADER: &str = "\
+pub const HEADER: &str = "\
 | workload | library | instructions | packets | system calls | page faults |
 |---|---|---:|---:|---:|---:|";
 
 /// Sums over several processes, which run at full speed.
-pub(crate) struct Counts {
+pub struct Counts {
     /// In both directions. A batch for segmentation offload counts once.
     packets: f64,
     /// `None` without `perf`, or without the rights of root.
@@ -19,7 +19,7 @@ pub(crate) struct Counts {
 
 impl Counts {
     /// `work` returns its number of operations.
-    pub(crate) fn of(processes: &[u32], work: impl FnOnce() -> f64) -> Self {
+    pub fn of(processes: &[u32], work: impl FnOnce() -> f64) -> Self {
         let perf = start_perf(processes);
         let earlier_packets = packets();
         let earlier_faults = page_faults(processes);
@@ -31,7 +31,7 @@ impl Counts {
         }
     }
 
-    pub(crate) fn print(&self, workload: &str, library: &str, instructions: f64) {
+    pub fn print(&self, workload: &str, library: &str, instructions: f64) {
         let Self { packets, system_calls, page_faults } = self;
         let system_calls =
             system_calls.map_or_else(|| "needs `perf` and root".to_owned(), |calls| format!("{calls:.3}"));

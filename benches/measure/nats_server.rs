@@ -14,7 +14,7 @@ use crate::hosts;
 const SUBSCRIPTION_CAPACITY: usize = 1 << 24;
 
 /// Returns the program and its version.
-pub(crate) fn find_server() -> Option<(&'static Path, String)> {
+pub fn find_server() -> Option<(&'static Path, String)> {
     // Debian's directory is not in the path of ordinary users.
     ["nats-server", "/usr/sbin/nats-server"].into_iter().find_map(|program| {
         let version = Command::new(program).arg("--version").output().ok()?.stdout;
@@ -23,25 +23,25 @@ pub(crate) fn find_server() -> Option<(&'static Path, String)> {
 }
 
 #[derive(Clone, Serialize, Deserialize)]
-pub(crate) struct Access {
+pub struct Access {
     address: String,
     certificate: PathBuf,
 }
 
 /// A running server, which is killed on drop.
-pub(crate) struct Server {
+pub struct Server {
     process: Child,
-    pub(crate) access: Access,
+    pub access: Access,
     _files: TempDir,
 }
 
 impl Server {
-    pub(crate) fn id(&self) -> u32 {
+    pub fn id(&self) -> u32 {
         self.process.id()
     }
 
     /// `jetstream` has further settings for JetStream.
-    pub(crate) fn start(program: &Path, jetstream: &str) -> Self {
+    pub fn start(program: &Path, jetstream: &str) -> Self {
         let host = hosts::far_address().to_string();
         let identity = rcgen::generate_simple_self_signed([host.clone()]).unwrap();
         let files = TempDir::new().unwrap();
@@ -73,14 +73,14 @@ impl Drop for Server {
 }
 
 impl Access {
-    pub(crate) async fn connect(self) -> Client {
+    pub async fn connect(self) -> Client {
         let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();
         let options = ConnectOptions::new().require_tls(true).add_root_certificates(self.certificate);
         options.subscription_capacity(SUBSCRIPTION_CAPACITY).connect(self.address).await.unwrap()
     }
 }
 
-pub(crate) async fn ask_jetstream(client: &Client, operation: &str, request: serde_json::Value) {
+pub async fn ask_jetstream(client: &Client, operation: &str, request: serde_json::Value) {
     let response = client.request(format!("$JS.API.{operation}"), request.to_string().into()).await.unwrap();
     let response: serde_json::Value = serde_json::from_slice(&response.payload).unwrap();
     assert!(response["error"].is_null(), "{response}");

@@ -1,21 +1,28 @@
 //! Ratios to a peer, and their chart.
 
-const STYLE: &str = include_str!("chart.css");
+use crate::figures::percentile;
+
+/// Style sheet of all charts.
+pub const STYLE: &str = include_str!("chart.css");
 
 /// The bars of one workload, each with its name and its quartiles.
-pub(crate) struct Bars {
-    pub(crate) label: String,
-    pub(crate) bars: Vec<(String, [f64; 3])>,
+pub struct Bars {
+    pub label: String,
+    pub bars: Vec<(String, [f64; 3])>,
 }
 
-pub(crate) fn quartiles(values: impl Iterator<Item = f64>) -> [f64; 3] {
-    let mut values: Vec<_> = values.collect();
-    values.sort_by(f64::total_cmp);
-    [1, 2, 3].map(|quarter| values[values.len() * quarter / 4])
+pub fn quartiles(values: impl Iterator<Item = f64>) -> [f64; 3] {
+    let values: Vec<_> = values.collect();
+    [25, 50, 75].map(|percent| percentile(values.clone(), percent))
+}
+
+/// Formats a median with its quartiles.
+pub fn format([low, median, high]: [f64; 3]) -> String {
+    format!("{median:.2} ({low:.2} to {high:.2})")
 }
 
 /// Draws each bar with a line between its quartiles.
-pub(crate) fn draw(subject: &str, peer: &str, conditions: &str, rows: &[Bars]) -> String {
+pub fn draw(subject: &str, peer: &str, conditions: &str, rows: &[Bars]) -> String {
     const LEFT: f64 = 330.0;
     let title = format!("{subject}, as ratios to {peer}");
     let highs = rows.iter().flat_map(|row| row.bars.iter().map(|(_, ratios)| ratios[2]));

@@ -3,6 +3,7 @@
 use std::time::Instant;
 
 use distribute::internals::membership::{Tuning, percentile};
+use measure::figures::peak_mib;
 
 use crate::{Options, format_secs, our_checked_sim, secs};
 
@@ -50,12 +51,4 @@ pub(crate) fn child() {
         format_secs(percentile(&mut report.first_detections(), 0.5)),
         format_secs(percentile(&mut report.full_detections(), 0.5)),
     );
-}
-
-/// Returns the peak memory of this process.
-fn peak_mib() -> f64 {
-    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).unwrap_or_default();
-    let kib: f64 = line.trim().trim_end_matches(" kB").parse().unwrap_or(0.0);
-    kib / 1_024.0
 }

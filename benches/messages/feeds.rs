@@ -6,12 +6,14 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use distribute::Cookie;
+use measure::child::Process;
+use measure::hosts;
+use measure::ratios::{self, quartiles};
+use measure::rounds::take_turns;
 
 pub(crate) use self::peer::run_child;
 use self::peer::{Request, Setup};
-use crate::child::Process;
-use crate::ratios::quartiles;
-use crate::{hosts, nats};
+use crate::nats;
 
 /// The argument of this mode.
 pub(crate) const FEEDS: &str = "feeds";
@@ -82,10 +84,11 @@ pub(crate) fn run(server: &nats::Server, rounds: usize) {
 
 fn compare(name: &str, teams: &mut [Team; 2], rounds: usize, measure: impl Fn(&mut Team) -> f64) {
     // The first round warms up.
-    let samples: Vec<_> = (0..=rounds).map(|_| teams.each_mut().map(&measure)).collect();
-    let [ours, nats] = [0, 1].map(|at| quartiles(samples[1..].iter().map(|sample| sample[at]))[1]);
-    let [low, ratio, high] = quartiles(samples[1..].iter().map(|[ours, nats]| ours / nats));
-    println!("| {name} | {ours:.0} | {nats:.0} | {ratio:.2} ({low:.2} to {high:.2}) |");
+    take_turns(teams, 1, &measure);
+    let samples = take_turns(teams, rounds, &measure);
+    let [ours, nats] = [0, 1].map(|at| quartiles(samples[at].iter().copied())[1]);
+    let ratio = ratios::format(quartiles(samples[0].iter().zip(&samples[1]).map(|(ours, nats)| ours / nats)));
+    println!("| {name} | {ours:.0} | {nats:.0} | {ratio} |");
 }
 
 /// Each value has one match. Only the publisher's process is measured.

@@ -7,9 +7,9 @@ use std::process::{Command, ExitCode};
 
 use distribute::Node;
 use kit::World;
+use measure::callgrind::Callgrind;
+use measure::child::{Process, answer, read};
 
-use crate::callgrind::Callgrind;
-use crate::child::{Process, answer, read};
 use crate::load::{Body, Event, Order, Pattern, RECEIVERS, Readers, Workload};
 use crate::ours;
 

@@ -16,37 +16,23 @@
 //! 1500. The server of NATS uses TLS, and runs beside the receivers. A round ends when each receiver has decoded its last
 //! message. Ratios are medians of the rounds, with their quartiles.
 
-#[path = "../measure/callgrind.rs"]
-mod callgrind;
-#[path = "../measure/child.rs"]
-mod child;
-#[path = "../measure/counts.rs"]
-mod counts;
 mod feeds;
-#[path = "../traffic/hosts.rs"]
-mod hosts;
 mod limits;
 mod load;
-#[allow(dead_code, reason = "only a part is used")]
-#[path = "../traffic/machine.rs"]
-mod machine;
-#[path = "../measure/mod.rs"]
-mod measure;
 mod nats;
-#[path = "../measure/nats_server.rs"]
-mod nats_server;
 mod ours;
-#[path = "../measure/ratios.rs"]
-mod ratios;
 mod team;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use crate::callgrind::Callgrind;
-use crate::counts::Counts;
+use measure::callgrind::Callgrind;
+use measure::counts::Counts;
+use measure::ratios::{Bars, quartiles};
+use measure::rounds::take_turns;
+use measure::{child, counts, hosts, machine, ratios};
+
 use crate::load::{Pattern, Workload};
-use crate::ratios::{Bars, quartiles};
 use crate::team::{Sample, Team};
 
 const MTU: u16 = 1500;
@@ -135,7 +121,8 @@ fn main() -> ExitCode {
     println!("{HEADER}");
     let mut chart: Vec<Bars> = Vec::new();
     for workload in workloads {
-        let ratios = print_row(workload, &measure(&mut teams, workload, options.rounds));
+        let samples = measure(&mut teams, workload, options.rounds);
+        let ratios = print_row(workload, &samples[0], &samples[1]);
         if let Pattern::GroupCall { callers } = workload.pattern {
             let service = Workload { pattern: Pattern::Service { callers }, ..workload };
             compare_with_service(&mut teams[0], [workload, service], options.rounds);
@@ -180,36 +167,25 @@ fn count(name: &str, server: Option<&nats::Server>, workload: Workload) {
 }
 
 /// Returns the rounds of each team.
-fn measure(teams: &mut [Team; 2], workload: Workload, rounds: usize) -> [Vec<Sample>; 2] {
-    let counts = teams.each_mut().map(|team| warm_up(team, workload));
-    let mut samples = [Vec::new(), Vec::new()];
-    for round in 0..rounds {
-        for at in [round % 2, 1 - round % 2] {
-            samples[at].push(teams[at].run(workload, counts[at]));
-        }
-    }
-    samples
+fn measure(teams: &mut [Team; 2], workload: Workload, rounds: usize) -> Vec<Vec<Sample>> {
+    let mut loads = teams.each_mut().map(|team| (warm_up(team, workload), team));
+    take_turns(&mut loads, rounds, |(count, team)| team.run(workload, *count))
 }
 
 /// Lets calls to mailboxes and calls to services take turns.
 fn compare_with_service(team: &mut Team, workloads: [Workload; 2], rounds: usize) {
     let loads = workloads.map(|workload| (workload, warm_up(team, workload)));
     let rates = (0..rounds).map(|_| loads.map(|(workload, count)| team.run(workload, count).rate()));
-    let [low, ratio, high] = quartiles(rates.map(|[mailbox, service]| mailbox / service));
-    println!("| the same, as a ratio to a service | | | {ratio:.2} ({low:.2} to {high:.2}) | |");
+    let ratio = ratios::format(quartiles(rates.map(|[mailbox, service]| mailbox / service)));
+    println!("| the same, as a ratio to a service | | | {ratio} | |");
 }
 
 /// Returns the quartiles of the ratio.
-fn print_row(workload: Workload, [ours, nats]: &[Vec<Sample>; 2]) -> [f64; 3] {
+fn print_row(workload: Workload, ours: &[Sample], nats: &[Sample]) -> [f64; 3] {
     let rate = |samples: &[Sample]| quartiles(samples.iter().map(Sample::rate))[1];
     let lost = |samples: &[Sample]| samples.iter().map(|sample| sample.lost).sum::<u64>();
-    let [low, ratio, high] = quartiles(ours.iter().zip(nats).map(|(ours, nats)| ours.rate() / nats.rate()));
-    println!(
-        "| {workload} | {:.0} | {:.0} | {ratio:.2} ({low:.2} to {high:.2}) | {} ({}) |",
-        rate(ours),
-        rate(nats),
-        lost(ours),
-        lost(nats)
-    );
-    [low, ratio, high]
+    let spread = quartiles(ours.iter().zip(nats).map(|(ours, nats)| ours.rate() / nats.rate()));
+    let ratio = ratios::format(spread);
+    println!("| {workload} | {:.0} | {:.0} | {ratio} | {} ({}) |", rate(ours), rate(nats), lost(ours), lost(nats));
+    spread
 }

@@ -2,9 +2,9 @@
 
 use async_nats::{Client, Subject};
 use futures_util::{Stream, StreamExt};
+pub(crate) use measure::nats_server::{Access, Server, find_server};
 
 use crate::load::{Body, Order, Pattern, Workload, call};
-pub(crate) use crate::nats_server::{Access, Server, find_server};
 
 const SHOPS: &str = "shops";
 

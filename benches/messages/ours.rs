@@ -2,9 +2,9 @@
 
 use distribute::node::NodeBuilder;
 use distribute::{Cookie, Group, Mailbox, Message, Node, ReplyTo};
+use measure::hosts;
 use serde::{Deserialize, Serialize};
 
-use crate::hosts;
 use crate::load::{Body, Order, Pattern, RECEIVERS, Workload, call};
 
 const SHOPS: Group<()> = Group::new("shops");

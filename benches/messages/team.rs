@@ -5,11 +5,12 @@ use std::process::Command;
 use std::time::Instant;
 
 use distribute::{Cookie, Node};
+use measure::child::{Process, answer, read};
+use measure::hosts;
 use serde::{Deserialize, Serialize};
 
-use crate::child::{Process, answer, read};
 use crate::load::{Body, Event, Order, RECEIVERS, Readers, Workload};
-use crate::{hosts, nats, ours};
+use crate::{nats, ours};
 
 #[derive(Serialize, Deserialize)]
 struct Setup {

@@ -14,32 +14,20 @@
 //! an MTU of 1500. The peers call their replicas in turn. Ratios are medians of the rounds, with their quartiles.
 //! Each workload has new processes, because the allocator adapts to earlier ones.
 
-#[path = "../measure/callgrind.rs"]
-mod callgrind;
-#[path = "../measure/child.rs"]
-mod child;
-#[path = "../measure/counts.rs"]
-mod counts;
-#[path = "../traffic/hosts.rs"]
-mod hosts;
 mod load;
-#[allow(dead_code, reason = "only a part is used")]
-#[path = "../traffic/machine.rs"]
-mod machine;
 mod ours;
 mod process;
 mod quic;
-#[path = "../measure/ratios.rs"]
-mod ratios;
-#[path = "../raw/mod.rs"]
-mod raw;
 mod report;
 mod tcp;
 
 use std::path::{Path, PathBuf};
 
-use crate::callgrind::Callgrind;
-use crate::counts::Counts;
+use measure::callgrind::Callgrind;
+use measure::counts::Counts;
+use measure::rounds::take_turns;
+use measure::{child, counts, hosts, machine};
+
 use crate::load::{Content, Workload};
 use crate::process::{Entrant, Library, Team};
 use crate::report::Row;
@@ -140,15 +128,9 @@ fn count(options: &Options, workload: Workload) {
 fn measure(options: &Options, workload: Workload) -> Row {
     let entrants = entrants(options, workload);
     let mut teams: Vec<_> = entrants.iter().map(|entrant| Team::start(entrant.library, &entrant.program)).collect();
-    let mut series: Vec<_> = entrants.into_iter().map(|entrant| (entrant.name, Vec::new())).collect();
-    let mut order: Vec<_> = (0..teams.len()).collect();
     // The first round warms up.
-    for round in 0..=options.rounds {
-        fastrand::shuffle(&mut order);
-        for &at in &order {
-            let sample = teams[at].run(workload);
-            series[at].1.extend((round > 0).then_some(sample));
-        }
-    }
+    take_turns(&mut teams, 1, |team| team.run(workload));
+    let samples = take_turns(&mut teams, options.rounds, |team| team.run(workload));
+    let series = entrants.into_iter().map(|entrant| entrant.name).zip(samples).collect();
     Row { workload, series, builds: options.builds.len() }
 }

@@ -3,8 +3,8 @@
 use std::sync::OnceLock;
 
 use distribute::{Cookie, Group, Node};
+use measure::hosts;
 
-use crate::hosts;
 use crate::load::{Client, Payload, handle};
 use crate::process::Setup;
 

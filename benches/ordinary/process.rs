@@ -6,12 +6,13 @@ use std::time::Duration;
 
 use distribute::Cookie;
 use futures_util::future::join_all;
+use measure::child::{Process, answer, read};
+use measure::raw::{Identity, Raw};
+use measure::{hosts, machine};
 use serde::{Deserialize, Serialize};
 
-use crate::child::{Process, answer, read};
 use crate::load::{self, Client, Sample, Workload};
-use crate::raw::{Identity, Raw};
-use crate::{MTU, hosts, machine, ours, quic, tcp};
+use crate::{MTU, ours, quic, tcp};
 
 #[derive(Clone, Copy, PartialEq, Serialize, Deserialize)]
 pub(crate) enum Library {

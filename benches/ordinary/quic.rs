@@ -7,11 +7,11 @@ use std::sync::{Arc, Mutex};
 use bytes::{Buf, Bytes};
 use distribute::Message;
 use futures_util::{Stream, StreamExt};
+use measure::raw::Raw;
 use tarpc::tokio_util::codec::{FramedRead, LengthDelimitedCodec};
 use tokio::sync::{mpsc, oneshot};
 
 use crate::load::{Client, Payload, handle};
-use crate::raw::Raw;
 
 /// A frame has its length, the id of its call, and the payload.
 fn encode(id: u64, payload: &Payload) -> Bytes {

@@ -1,7 +1,8 @@
 //! The table and the chart.
 
+use measure::ratios::{self, Bars, quartiles};
+
 use crate::load::{Sample, Workload};
-use crate::ratios::{self, Bars, quartiles};
 
 pub(crate) const HEADER: &str = "\
 | workload | library | calls per second | ratio to tarpc | p99, µs | CPU time per call, µs |
@@ -31,9 +32,9 @@ impl Row {
     pub(crate) fn print(&self) {
         for (name, samples) in &self.series {
             let median = |figure: fn(&Sample) -> f64| quartiles(samples.iter().map(figure))[1];
-            let [low, ratio, high] = self.ratios(samples);
+            let ratio = ratios::format(self.ratios(samples));
             println!(
-                "| {} | {name} | {:.0} | {ratio:.2} ({low:.2} to {high:.2}) | {:.0} | {:.0} |",
+                "| {} | {name} | {:.0} | {ratio} | {:.0} | {:.0} |",
                 self.workload,
                 median(rate),
                 median(|sample| sample.p99.as_secs_f64() * 1e6),
@@ -41,11 +42,8 @@ impl Row {
             );
         }
         for (name, samples) in &self.series[self.series.len() - self.builds..] {
-            let [low, ratio, high] = ratios(&self.series[1].1, samples);
-            println!(
-                "| {} | distribute, as a ratio to {name} | | {ratio:.2} ({low:.2} to {high:.2}) | | |",
-                self.workload
-            );
+            let ratio = ratios::format(ratios(&self.series[1].1, samples));
+            println!("| {} | distribute, as a ratio to {name} | | {ratio} | | |", self.workload);
         }
     }
 }

@@ -6,6 +6,8 @@ use std::sync::Arc;
 
 use futures_util::StreamExt;
 use hyper_util::rt::{TokioExecutor, TokioIo};
+use measure::hosts;
+use measure::raw::Raw;
 use serde_bytes::ByteBuf;
 use tarpc::context::{self, Context};
 use tarpc::serde_transport::Transport;
@@ -18,9 +20,7 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Response, Status};
 use tonic_prost::ProstCodec;
 
-use crate::hosts;
 use crate::load::{Client, Payload, handle};
-use crate::raw::Raw;
 
 type Accepted = server::TlsStream<TcpStream>;
 

@@ -5,10 +5,10 @@ use std::sync::Arc;
 
 use async_nats::Client;
 use futures_util::StreamExt;
+use measure::nats_server::{Server, ask_jetstream};
 use serde_json::json;
 use tokio::sync::Semaphore;
 
-use crate::nats_server::{Server, ask_jetstream};
 use crate::{BODY, Handled, send_all};
 
 pub(crate) struct JetStream {

@@ -8,20 +8,7 @@
 //! The host or `nats-server` is another process, behind a link with an MTU of 1500. This process has 256 senders of 100 bytes,
 //! which each wait for their confirmation, and one worker. Both use TLS, and files in the temporary directory.
 
-#[allow(dead_code, reason = "only a part is used")]
-#[path = "../measure/child.rs"]
-mod child;
-#[path = "../traffic/hosts.rs"]
-mod hosts;
 mod jetstream;
-#[allow(dead_code, reason = "only a part is used")]
-#[path = "../traffic/machine.rs"]
-mod machine;
-#[path = "../measure/mod.rs"]
-mod measure;
-#[allow(dead_code, reason = "only a part is used")]
-#[path = "../measure/nats_server.rs"]
-mod nats_server;
 mod ours;
 
 use std::path::Path;
@@ -29,12 +16,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use distribute::Bytes;
+use measure::figures::median;
+use measure::{child, hosts, machine, nats_server};
 use tempfile::TempDir;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
 use crate::jetstream::JetStream;
-use crate::measure::median;
 use crate::ours::Ours;
 
 const ROUNDS: usize = 7;

@@ -9,13 +9,14 @@ use std::time::Duration;
 use distribute::node::NodeBuilder;
 use distribute::{Bytes, Cookie, Message, Node};
 use distribute_entities::{Entities, EntityContext, PostgresStore, Queue, Queues, SqliteStore, entity};
+use measure::child::{Process, answer, read};
+use measure::figures::resident_kib;
+use measure::hosts;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
-use crate::child::{Process, answer, read};
-use crate::measure::resident_kib;
-use crate::{BODY, Handled, SENDERS, hosts, send_all};
+use crate::{BODY, Handled, SENDERS, send_all};
 
 const ORDERS: Queue<Bytes> = Queue::new("orders");
 

@@ -12,14 +12,15 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use distribute::{Cookie, Node, NodeName};
+use measure::figures::resident_kib;
+use measure::raw::{Identity, Raw};
+use measure::{hosts, machine};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::net::TcpListener;
 
-use crate::measure::resident_kib;
 use crate::options::RuntimeKind;
-use crate::raw::{Identity, Raw};
-use crate::{baseline, hosts, machine, ours, tarpc};
+use crate::{baseline, ours, tarpc};
 
 /// Argument that starts this program as a far end.
 pub(crate) const ARGUMENT: &str = "--far-end";

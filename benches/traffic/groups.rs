@@ -1,13 +1,13 @@
 //! Groups of compared loads, with their targets.
 
 use distribute::{Address, Bytes};
+use measure::figures::resident_kib;
 use quinn::Connection;
 use tokio::task::JoinSet;
 
 use crate::baseline::{self, MuxCalls, Pace, StreamCalls};
 use crate::far::{Addresses, Far, Secrets};
 use crate::load::{Contender, Sample, start_callers};
-use crate::measure::resident_kib;
 use crate::ours::{self, BLOCK_HANDLER, BLOCK_TASK, Pair, Reading, send_to_all};
 use crate::{LARGE, SMALL, tarpc};
 

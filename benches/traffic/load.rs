@@ -5,10 +5,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use measure::machine;
 use tokio::task::JoinSet;
 
 use crate::far::Far;
-use crate::machine;
 
 /// Durations of the phases of a measurement.
 #[derive(Clone, Copy)]

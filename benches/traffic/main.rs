@@ -35,6 +35,8 @@
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
+use measure::{hosts, machine};
+
 use crate::far::{Far, Secrets};
 use crate::groups::{GROUPS, Group, LONG_PATH};
 use crate::load::Sample;
@@ -45,20 +47,13 @@ use crate::watchdog::Watchdog;
 mod baseline;
 mod far;
 mod groups;
-mod hosts;
 mod load;
-mod machine;
 mod options;
 mod ours;
 mod plot;
 mod report;
 mod tarpc;
 mod watchdog;
-
-#[path = "../measure/mod.rs"]
-mod measure;
-#[path = "../raw/mod.rs"]
-mod raw;
 
 /// Payload size of a small message.
 const SMALL: usize = 64;

@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use distribute::node::NodeBuilder;
 use distribute::{Address, Bytes, Config, Cookie, Mailbox, Message, Method, Node, NodeName};
+use measure::hosts;
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 
-use crate::hosts;
 use crate::load::{Client, Counters};
 
 const ECHO: Method<Bytes, Bytes> = Method::new("bench.echo");

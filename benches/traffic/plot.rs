@@ -4,6 +4,8 @@
 
 use std::fmt::Write;
 
+use measure::ratios::STYLE;
+
 use crate::groups::Target;
 use crate::report::{LIBRARIES, Outcome};
 
@@ -14,8 +16,6 @@ const RIGHT: f64 = 80.0;
 const BAR: f64 = 13.0;
 const ROW_GAP: f64 = 9.0;
 const MARGIN: f64 = 24.0;
-
-const STYLE: &str = include_str!("../measure/chart.css");
 
 /// Draws all rows that are compared with another library.
 pub(crate) fn draw(conditions: &str, outcomes: &[Outcome]) -> String {

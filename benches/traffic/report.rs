@@ -1,8 +1,9 @@
 //! Converts samples to a table.
 
+use measure::figures::median;
+
 use crate::groups::{Quantity, Row, Target};
 use crate::load::{Contender, Sample};
-use crate::measure::median;
 
 /// Compared libraries: prefix of their contenders, and name.
 pub(crate) const LIBRARIES: [(&str, &str); 2] = [("tarpc", "tarpc"), ("raw", "raw quinn")];

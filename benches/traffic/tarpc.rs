@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::StreamExt;
+use measure::raw::Raw;
 use serde::{Deserialize, Serialize};
 use tarpc::context::{self, Context};
 use tarpc::serde_transport::Transport;
@@ -19,7 +20,6 @@ use tokio::task::JoinSet;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use crate::load::Client;
-use crate::raw::Raw;
 
 #[tarpc::service]
 trait Service {

@@ -8,13 +8,14 @@ use distribute::{Cookie, Message, Node};
 use distribute_feeds::{Feed, Publisher};
 use futures_util::stream::BoxStream;
 use futures_util::{StreamExt, future};
+use measure::child::{answer, read};
+use measure::nats_server::ask_jetstream;
+use measure::{figures, hosts, machine};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use tokio::sync::{Semaphore, mpsc};
 
-use crate::child::{answer, read};
-use crate::nats_server::ask_jetstream;
-use crate::{hosts, machine, measure, nats};
+use crate::nats;
 
 const READINGS: Feed<Reading> = Feed::new("readings").keep_latest();
 
@@ -228,7 +229,7 @@ pub(crate) async fn run_child() {
             Request::Collect { count } => {
                 kit::within(kit::secs(30), received.acquire_many(count as u32)).await.unwrap().forget();
                 let all: Vec<_> = std::iter::from_fn(|| latencies.try_recv().ok()).collect();
-                answer(if all.is_empty() { 0.0 } else { measure::median(all) });
+                answer(if all.is_empty() { 0.0 } else { figures::median(all) });
             }
             Request::Fill { keys } => {
                 peer.fill(keys).await;
@@ -239,7 +240,7 @@ pub(crate) async fn run_child() {
                 tokio::spawn(peer.clone().first_read(keys)).await.unwrap();
                 answer(start.elapsed());
             }
-            Request::Usage => answer((machine::cpu(), measure::resident_kib())),
+            Request::Usage => answer((machine::cpu(), figures::resident_kib())),
         }
     }
 }

@@ -6,8 +6,9 @@
 //!
 //! The caller and the host are nodes on loopback, each with a thread of its own.
 
-#[path = "../../../benches/measure/mod.rs"]
-mod measure;
+// As a dev-dependency, the library of the benchmarks would be built for all tests of this package.
+#[path = "../../../benches/measure/figures.rs"]
+pub mod measure;
 mod scans;
 mod timers;
 mod watches;

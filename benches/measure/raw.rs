@@ -11,13 +11,13 @@ const MTU: u16 = 6500;
 
 /// A certificate with its key, which both ends present and trust.
 #[derive(Clone, Serialize, Deserialize)]
-pub(crate) struct Identity {
+pub struct Identity {
     certificate: Vec<u8>,
     key: Vec<u8>,
 }
 
 impl Identity {
-    pub(crate) fn generate() -> Self {
+    pub fn generate() -> Self {
         let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ED25519).unwrap();
         let certificate = rcgen::CertificateParams::new(["localhost".to_owned()]).unwrap().self_signed(&key).unwrap();
         Self { certificate: certificate.der().to_vec(), key: key.serialize_der() }
@@ -25,7 +25,7 @@ impl Identity {
 }
 
 /// Creates endpoints that share an identity.
-pub(crate) struct Raw {
+pub struct Raw {
     identity: Identity,
     address: IpAddr,
     /// Largest UDP payload that the path MTU discovery tries.
@@ -35,13 +35,12 @@ pub(crate) struct Raw {
 }
 
 impl Raw {
-    #[allow(dead_code, reason = "not all benchmarks use loopback")]
-    pub(crate) fn new(identity: Identity) -> Self {
+    pub fn new(identity: Identity) -> Self {
         Self::on(identity, Ipv4Addr::LOCALHOST.into(), None)
     }
 
     /// `mtu` is the largest UDP payload of the interface with this address.
-    pub(crate) fn on(identity: Identity, address: IpAddr, mtu: Option<u16>) -> Self {
+    pub fn on(identity: Identity, address: IpAddr, mtu: Option<u16>) -> Self {
         let mut roots = rustls::RootCertStore::empty();
         roots.add(CertificateDer::from(identity.certificate.clone())).unwrap();
         let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
@@ -49,7 +48,7 @@ impl Raw {
     }
 
     /// Returns an endpoint on a free port, which can dial and accept.
-    pub(crate) fn endpoint(&self) -> quinn::Endpoint {
+    pub fn endpoint(&self) -> quinn::Endpoint {
         let mut config = quinn::EndpointConfig::default();
         config.max_udp_payload_size(MTU).unwrap();
         let socket = std::net::UdpSocket::bind((self.address, 0)).unwrap();
@@ -57,14 +56,14 @@ impl Raw {
         quinn::Endpoint::new(config, Some(self.server()), socket, runtime).unwrap()
     }
 
-    pub(crate) fn client(&self) -> quinn::ClientConfig {
+    pub fn client(&self) -> quinn::ClientConfig {
         let tls = quinn::crypto::rustls::QuicClientConfig::try_from(self.client_tls()).unwrap();
         let mut client = quinn::ClientConfig::new(Arc::new(tls));
         client.transport_config(transport(self.mtu));
         client
     }
 
-    pub(crate) fn client_tls(&self) -> rustls::ClientConfig {
+    pub fn client_tls(&self) -> rustls::ClientConfig {
         let mut tls = rustls::ClientConfig::builder_with_provider(self.provider.clone())
             .with_protocol_versions(&[&rustls::version::TLS13])
             .unwrap()
@@ -82,7 +81,7 @@ impl Raw {
         server
     }
 
-    pub(crate) fn server_tls(&self) -> rustls::ServerConfig {
+    pub fn server_tls(&self) -> rustls::ServerConfig {
         let clients =
             rustls::server::WebPkiClientVerifier::builder_with_provider(self.roots.clone(), self.provider.clone());
         let mut tls = rustls::ServerConfig::builder_with_provider(self.provider.clone())

@@ -16,19 +16,18 @@ const NEAR: &str = "192.0.2.1";
 const FAR: &str = "192.0.2.2";
 
 /// Returns the address of this end.
-pub(crate) fn own_address() -> IpAddr {
+pub fn own_address() -> IpAddr {
     std::env::var(OWN_ADDRESS).map_or_else(|_| Ipv4Addr::LOCALHOST.into(), |address| address.parse().unwrap())
 }
 
 /// Returns the address of the far end.
-#[allow(dead_code, reason = "only a server that is no child of a benchmark needs it")]
-pub(crate) fn far_address() -> IpAddr {
+pub fn far_address() -> IpAddr {
     if own_address().is_loopback() { own_address() } else { FAR.parse().unwrap() }
 }
 
 /// Runs this program again in a namespace that has a virtual Ethernet link to a second one, unless it is in one.
 /// Both disappear with the program.
-pub(crate) fn enter(mtu: u16) -> std::io::Result<()> {
+pub fn enter(mtu: u16) -> std::io::Result<()> {
     if !own_address().is_loopback() {
         return Ok(());
     }
@@ -50,7 +49,7 @@ pub(crate) fn enter(mtu: u16) -> std::io::Result<()> {
 }
 
 /// Returns the command that runs a program at the far end.
-pub(crate) fn far_command(program: &Path) -> Command {
+pub fn far_command(program: &Path) -> Command {
     let Ok(enter) = std::env::var(FAR_COMMAND) else { return Command::new(program) };
     let mut command = Command::new("env");
     command.args(enter.split(' ')).arg(program).env(OWN_ADDRESS, FAR);

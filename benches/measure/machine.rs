@@ -3,15 +3,11 @@
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
+use rustix::time::{ClockId, clock_gettime};
+
 /// Returns the CPU time of all threads of this process, in user and kernel mode.
-pub(crate) fn cpu() -> Duration {
-    let threads = std::fs::read_dir("/proc/self/task").expect("Linux tells of threads in /proc");
-    let nanos = threads.flatten().filter_map(|thread| {
-        // The file is missing if the thread has ended in the meantime.
-        let text = std::fs::read_to_string(thread.path().join("schedstat")).ok()?;
-        text.split_whitespace().next()?.parse::<u64>().ok()
-    });
-    Duration::from_nanos(nanos.sum())
+pub fn cpu() -> Duration {
+    clock_gettime(ClockId::ProcessCPUTime).try_into().unwrap()
 }
 
 /// Parses one CPU or a range: `3`, `0-7`.
@@ -21,14 +17,14 @@ fn range(text: &str) -> Option<std::ops::RangeInclusive<u32>> {
 }
 
 /// Returns the CPUs that this process may use.
-pub(crate) fn allowed_cpus() -> Vec<u32> {
+pub fn allowed_cpus() -> Vec<u32> {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let list = status.lines().find_map(|line| line.strip_prefix("Cpus_allowed_list:")).unwrap_or_default();
     list.trim().split(',').filter_map(range).flatten().collect()
 }
 
 /// Pins each process to one of the CPUs, if the program `taskset` is installed.
-pub(crate) fn place_apart(processes: [u32; 2], cpus: &[u32]) {
+pub fn place_apart(processes: [u32; 2], cpus: &[u32]) {
     for (process, cpu) in processes.iter().zip(cpus.iter().cycle()) {
         let mut taskset = Command::new("taskset");
         taskset.args(["--all-tasks", "--cpu-list", "--pid", &cpu.to_string(), &process.to_string()]);
@@ -37,7 +33,7 @@ pub(crate) fn place_apart(processes: [u32; 2], cpus: &[u32]) {
 }
 
 /// Describes the machine in one line.
-pub(crate) fn describe() -> String {
+pub fn describe() -> String {
     let cpus = std::thread::available_parallelism().map_or(1, usize::from);
     let kernel = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
     let info = std::fs::read_to_string("/proc/cpuinfo").unwrap_or_default();

@@ -1,0 +1,14 @@
+//! Shared parts of the benchmarks: processes and their network, peers, rounds, figures and charts.
+
+#![allow(missing_docs, missing_debug_implementations, reason = "used only by the benchmarks")]
+
+pub mod callgrind;
+pub mod child;
+pub mod counts;
+pub mod figures;
+pub mod hosts;
+pub mod machine;
+pub mod nats_server;
+pub mod ratios;
+pub mod raw;
+pub mod rounds;
