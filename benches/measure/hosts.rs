@@ -1,5 +1,6 @@
 //! Placement of the two ends: on loopback, or in two network namespaces that act as hosts.
 
+use std::ffi::OsStr;
 use std::net::{IpAddr, Ipv4Addr};
 use std::os::unix::process::CommandExt;
 use std::path::Path;
@@ -8,12 +9,15 @@ use std::process::Command;
 /// Set in the processes that run in a namespace: the address of this end.
 const OWN_ADDRESS: &str = "TRAFFIC_ADDRESS";
 
-/// Set if another program has prepared the namespaces: the command that enters the far one.
+/// Set in the near namespace: the command that enters the far one.
 const FAR_COMMAND: &str = "TRAFFIC_FAR";
 
 /// Reserved for documentation (RFC 5737).
-const NEAR: &str = "192.0.2.1";
-const FAR: &str = "192.0.2.2";
+pub(crate) const NEAR: &str = "192.0.2.1";
+pub(crate) const FAR: &str = "192.0.2.2";
+
+/// Shell command that creates the far namespace.
+pub(crate) const ADD_FAR: &str = "mount -t tmpfs none /run && ip netns add far";
 
 /// Returns the address of this end.
 pub fn own_address() -> IpAddr {
@@ -32,20 +36,33 @@ pub fn enter(mtu: u16) -> std::io::Result<()> {
         return Ok(());
     }
     let setup = format!(
-        "mount -t tmpfs none /run && ip netns add far &&
+        "{ADD_FAR} &&
         ip link add name eth0 mtu {mtu} type veth peer name eth0 mtu {mtu} netns far &&
         ip address add {NEAR}/24 dev eth0 && ip link set eth0 up &&
         ip -n far address add {FAR}/24 dev eth0 && ip -n far link set eth0 up && ip -n far link set lo up &&
         exec \"$@\""
     );
+    let mut command = near_command("sh");
+    command.args(["-c", &setup, "sh"]);
+    command.arg(std::env::current_exe()?).args(std::env::args_os().skip(1));
+    Err(command.exec())
+}
+
+/// Returns the command that runs a program as the near end, in new namespaces without devices.
+pub fn near_command(program: impl AsRef<OsStr>) -> Command {
     let mut unshare = Command::new("unshare");
     // In a namespace of users, root could not count system calls.
-    if !Command::new("unshare").args(["--net", "--mount", "true"]).output()?.status.success() {
+    if !succeeds(Command::new("unshare").args(["--net", "--mount", "true"])) {
         unshare.args(["--user", "--map-root-user"]);
     }
-    unshare.args(["--net", "--mount", "sh", "-c", &setup, "sh"]);
-    unshare.arg(std::env::current_exe()?).args(std::env::args_os().skip(1));
-    Err(unshare.env(OWN_ADDRESS, NEAR).env(FAR_COMMAND, "nsenter --net=/run/netns/far").exec())
+    unshare.args(["--net", "--mount"]).arg(program);
+    unshare.env(OWN_ADDRESS, NEAR).env(FAR_COMMAND, "nsenter --net=/run/netns/far");
+    unshare
+}
+
+/// Runs a command without showing its output.
+pub(crate) fn succeeds(command: &mut Command) -> bool {
+    command.output().is_ok_and(|output| output.status.success())
 }
 
 /// Returns the command that runs a program at the far end.

@@ -5,6 +5,7 @@
 pub mod callgrind;
 pub mod child;
 pub mod counts;
+pub mod emulator;
 pub mod figures;
 pub mod hosts;
 pub mod machine;

@@ -26,7 +26,7 @@
 //! | `one-way-64`, `one-way-1k` | one sender to one mailbox, and to a thousand mailboxes in turn |
 //! | `one-way-1m` | four senders of 1 MiB messages |
 //! | `call-beside-bulk` | one caller, while four senders send 1 MiB messages on the same connection |
-//! | `long-path` | the same beside tarpc only, for `benches/lossy_path.py`; not part of the full table |
+//! | `long-path` | the same beside tarpc only; not part of the full table |
 //! | `blocking` | calls beside a handler that blocks its thread |
 //! | `local` | messages between two tasks on one node |
 //! | `unread` | traffic on a connection that also has full, unread mailboxes |
