@@ -13,6 +13,8 @@ use crate::hosts;
 /// Number of unread messages of a subscription. It takes a whole round, because NATS drops further ones.
 const SUBSCRIPTION_CAPACITY: usize = 1 << 24;
 
+pub const MISSING: &str = "nats-server is missing; on Debian and Ubuntu, run `sudo apt-get install nats-server`";
+
 /// Returns the program and its version.
 pub fn find_server() -> Option<(&'static Path, String)> {
     // Debian's directory is not in the path of ordinary users.

@@ -89,8 +89,8 @@ fn main() -> ExitCode {
         return ExitCode::FAILURE;
     };
     let Some((program, version)) = nats::find_server() else {
-        // No failure, so that `cargo bench` continues with the other benchmarks.
-        eprintln!("skipped: nats-server is missing; on Debian and Ubuntu, run `sudo apt-get install nats-server`");
+        // No failure, so that cargo continues with other selected benchmarks.
+        eprintln!("skipped: {}", measure::nats_server::MISSING);
         return ExitCode::SUCCESS;
     };
     if !options.is_loopback {

@@ -151,9 +151,7 @@ fn main() {
     if is_selected("rate") {
         match nats_server::find_server() {
             Some((program, version)) => runtime.block_on(compare(program, &version)),
-            None => eprintln!(
-                "skipped: nats-server is missing; on Debian and Ubuntu, run `sudo apt-get install nats-server`"
-            ),
+            None => eprintln!("skipped: {}", nats_server::MISSING),
         }
     }
     if is_selected("latency") {

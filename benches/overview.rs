@@ -1,0 +1,109 @@
+//! Plain `cargo bench`: short runs of the main comparisons. It needs no root, and skips parts that the machine cannot run.
+//!
+//! Each part is another benchmark, which this program builds and runs through cargo.
+
+use std::path::Path;
+use std::process::{Command, ExitCode};
+use std::time::Instant;
+
+use measure::{emulator, nats_server};
+
+const OTHERS: &str = "docs/benchmarks.md lists all benchmarks. `cargo bench --bench NAME` runs one in full.";
+
+struct Part {
+    subject: &'static str,
+    bench: &'static str,
+    arguments: &'static str,
+    /// Fails with the reason to skip the part.
+    check: fn() -> Result<(), String>,
+}
+
+const PARTS: [Part; 4] = [
+    Part {
+        subject: "calls on loopback, compared with tarpc, tonic and raw quinn",
+        bench: "ordinary",
+        arguments: "--loopback --rounds 5",
+        check: || Ok(()),
+    },
+    Part {
+        subject: "messages and broadcasts on loopback, compared with NATS",
+        bench: "messages",
+        arguments: "struct --loopback --rounds 5",
+        check: check_nats,
+    },
+    Part {
+        subject: "feeds on loopback, compared with NATS",
+        bench: "messages",
+        arguments: "feeds --loopback --rounds 3",
+        check: check_nats,
+    },
+    Part {
+        subject: "calls across a lossy network, compared with tarpc",
+        bench: "wan",
+        arguments: "alone,1 upload,1 --rounds 1",
+        check: emulator::check_machine,
+    },
+];
+
+fn check_nats() -> Result<(), String> {
+    nats_server::find_server().ok_or(nats_server::MISSING)?;
+    Ok(())
+}
+
+fn main() -> ExitCode {
+    if std::env::args().skip(1).any(|argument| argument != "--bench") {
+        eprintln!("Plain `cargo bench` takes no arguments. {OTHERS}");
+        return ExitCode::FAILURE;
+    }
+    if !build() {
+        return ExitCode::FAILURE;
+    }
+    let started = Instant::now();
+    let mut code = ExitCode::SUCCESS;
+    for (at, part) in PARTS.iter().enumerate() {
+        println!("\n[{}/{}] {}", at + 1, PARTS.len(), part.subject);
+        if let Err(reason) = (part.check)() {
+            println!("skipped: {reason}");
+        } else if !run(part) {
+            code = ExitCode::FAILURE;
+        }
+    }
+    println!(
+        "\nFinished in {} s. These runs are short, so their figures are rough.\n{OTHERS}",
+        started.elapsed().as_secs()
+    );
+    code
+}
+
+/// Builds the parts that can run, in parallel.
+fn build() -> bool {
+    println!("Building the benchmarks. They then run for about four minutes.");
+    let mut cargo = cargo_bench();
+    for part in PARTS.iter().filter(|part| (part.check)().is_ok()) {
+        cargo.args(["--bench", part.bench]);
+    }
+    cargo.arg("--no-run").status().expect("cannot run cargo").success()
+}
+
+fn run(part: &Part) -> bool {
+    println!("$ cargo bench --bench {} -- {}", part.bench, part.arguments);
+    let mut cargo = cargo_bench();
+    cargo.args(["--quiet", "--bench", part.bench, "--"]).args(part.arguments.split(' '));
+    cargo.status().expect("cannot run cargo").success()
+}
+
+/// Returns a command that reuses the dependencies of this program.
+fn cargo_bench() -> Command {
+    let parent = |directory| Path::new(directory).parent().unwrap();
+    let mut cargo = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
+    cargo.current_dir(parent(env!("CARGO_MANIFEST_DIR")));
+    cargo.args(["bench", "--target-dir"]).arg(parent(env!("CARGO_TARGET_TMPDIR")));
+    // Cargo has set these variables for this program. Build scripts that watch them would run again.
+    for (name, _) in std::env::vars_os() {
+        let text = name.to_string_lossy();
+        if text.starts_with("CARGO_PKG_") || text.starts_with("CARGO_MANIFEST_") {
+            cargo.env_remove(&name);
+        }
+    }
+    cargo
+}
