@@ -79,6 +79,9 @@ impl Table {
         if self.case.kind != Kind::Alone {
             figures.push(("time of the upload", |sample| sample.upload_mbit.recip()));
         }
+        if self.case.kind == Kind::Cubic {
+            figures.push(("time of the other flow", |sample| sample.competitor_mbit.recip()));
+        }
         let load = match self.case.kind {
             Kind::Alone => "calls alone",
             Kind::Upload => "with upload",
