@@ -51,7 +51,7 @@ use crate::proto::sessions::{ConnectionId, SessionId};
 use crate::session::budgets::{NodeBudgets, PoolChange};
 use crate::session::calls::items::{CallEnd, NewStream};
 use crate::session::calls::outgoing::RequestError;
-use crate::session::calls::queue::CallQueue;
+use crate::session::calls::queue::{CallQueue, Undeclared};
 use crate::session::calls::readers::Readers;
 use crate::session::calls::{Calls, SessionCalls};
 use crate::session::inbox::{Gap, Inbox};
@@ -570,6 +570,21 @@ impl Session {
             Lane::Directory => sending.outbox.take_directory(bytes),
             _ => unreachable!("{lane:?} has no small frames with a cost"),
         })
+    }
+
+    /// Like [`take`](Self::take) for a [`Lane::Calls`]. The frames need those of [`declare_calls`](Self::declare_calls).
+    pub(crate) fn take_undeclared(
+        &self,
+        connection: ConnectionId,
+        lane: usize,
+        bytes: &mut Vec<u8>,
+    ) -> Take<Undeclared> {
+        self.take_with(connection, Lane::Calls(lane), |sending| sending.calls.take_undeclared(lane, bytes))
+    }
+
+    /// Appends the declarations that a call stream lacks. `declared` is the number that it has.
+    pub(crate) fn declare_calls(&self, declared: &mut usize, bytes: &mut Vec<u8>) {
+        lock(&self.sending).calls.schemas.declare(declared, bytes);
     }
 
     /// Returns whether a connection has a large frame of a call in none of these classes.

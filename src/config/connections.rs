@@ -251,7 +251,8 @@ pub struct QuicConfig {
     /// Number of streams per connection that carry requests and responses up to 4 KiB. Default 1, at most 8. Other
     /// small ones share one more stream.
     ///
-    /// With more streams, a lost packet delays fewer calls, but fewer calls share a packet.
+    /// With more streams, fewer calls share a packet. A long path with loss needs no higher value: overlapping calls get up
+    /// to 16 further streams there.
     pub call_streams: usize,
     /// Number of large messages that are passed to QUIC concurrently on one connection. The same number applies to
     /// large requests and responses. Default 4, at most 8. It applies to the sizes between two powers of two. The

@@ -20,7 +20,7 @@ pub(crate) const MAX_SMALL_FRAME: usize = 64 * 1024;
 /// The same limit on a stream that flows share. It has space for the header of a small body, or the recipients of a broadcast.
 pub(super) const MAX_SHARED_FRAME: usize = 2 * MAX_SMALL_FRAME;
 
-/// Size of [`SpareMemory`], in bytes. A peer has up to 28 shared streams.
+/// Size of [`SpareMemory`], in bytes. A peer has up to 28 shared streams, and 16 more with short calls.
 const SPARE_SIZE: usize = 32 * MAX_SMALL_FRAME;
 
 /// Interval at which a waiting stream checks whether it blocks the other streams.

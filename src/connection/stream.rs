@@ -1,18 +1,22 @@
 //! Stream of a lane with small frames. A write takes many queued frames at once.
 
 use std::ops::ControlFlow;
+use std::time::Duration;
 
 use bytes::Bytes;
 
 use super::ConnectionDriver;
 use super::frame_memory::MAX_SHARED_FRAME;
 use super::lanes::stream_kind;
+use super::spread::{self, Spread, Write};
 use crate::event_log::target;
 use crate::session::Session;
+use crate::session::calls::queue::{Order, Undeclared};
 use crate::session::lane::{BUFFER_KEPT, Lane, Take};
 use crate::session::outbox::FULL_BUFFER;
-use crate::transport::connection::{Sender, StreamError};
+use crate::transport::connection::{MAX_LIGHT_WRITE, Sender, StreamError};
 use crate::util::buffers;
+use crate::util::clock::now;
 use crate::wire::{FrameReader, StreamKind};
 
 /// Maximum number of bytes of small frames that are passed to QUIC at once. QUIC copies them, and large copies would be
@@ -31,11 +35,23 @@ pub(super) struct LaneStream {
     written: usize,
     /// Size of the frames that are not written yet in the send buffer, until all of them are written.
     cost: Option<u64>,
+    spread: Spread<Sender>,
+    /// Whether `bytes` are for the selected stream of `spread`.
+    is_spread: bool,
 }
 
 impl LaneStream {
     pub(super) fn new(lane: Lane) -> Self {
-        Self { lane, sender: None, declared: 0, bytes: Vec::new(), written: 0, cost: None }
+        Self {
+            lane,
+            sender: None,
+            declared: 0,
+            bytes: Vec::new(),
+            written: 0,
+            cost: None,
+            spread: Spread::new(),
+            is_spread: false,
+        }
     }
 
     /// Writes all queued frames. Finishes the stream if the connection has no more to send on it.
@@ -51,11 +67,15 @@ impl LaneStream {
                     if let Some(sender) = self.sender.take() {
                         sender.finish();
                     }
+                    for stream in self.spread.take_all() {
+                        stream.sender.finish();
+                    }
                     return Ok(ControlFlow::Break(()));
                 }
                 Take::Empty => return Ok(ControlFlow::Continue(())),
                 Take::Frames(cost) => {
                     let sender = match &mut self.sender {
+                        _ if self.is_spread => self.spread.selected().expect("it stays until its write ends"),
                         Some(sender) => sender,
                         none => none.insert(connection.open(self.lane).await?),
                     };
@@ -103,13 +123,23 @@ impl LaneStream {
             Take::Empty => return true,
             Take::Detached => return false,
         };
+        let sender = if self.is_spread { self.spread.selected() } else { self.sender.as_mut() };
         // The writer task finds the same error.
-        self.written = self.sender.as_mut().map_or(0, |sender| sender.try_write(&self.bytes).unwrap_or(0));
+        self.written = sender.map_or(0, |sender| sender.try_write(&self.bytes).unwrap_or(0));
         let is_written = self.written == self.bytes.len();
         if is_written {
             self.finish_write(&connection.session, cost);
         }
         is_written
+    }
+
+    /// Finishes the further streams if they were not needed since the last call.
+    pub(super) fn finish_idle(&mut self) {
+        if self.cost.is_none() {
+            for stream in self.spread.take_idle() {
+                stream.sender.finish();
+            }
+        }
     }
 
     /// Takes the next frames from the session, unless earlier ones are not completely written.
@@ -119,12 +149,16 @@ impl LaneStream {
         }
         self.bytes.clear();
         self.written = 0;
-        let step = connection.session.take(connection.id, self.lane, &mut self.declared, &mut self.bytes);
+        let step = match (self.lane, connection.connection.lossy_rtt()) {
+            (Lane::Calls(lane), Some(min_rtt)) => self.take_to_spread(connection, lane, min_rtt),
+            _ => connection.session.take(connection.id, self.lane, &mut self.declared, &mut self.bytes),
+        };
         if matches!(step, Take::Empty) {
             self.bytes.shrink_to(BUFFER_KEPT);
         }
         if let Take::Frames(cost) = step {
             self.cost = Some(cost);
+            self.spread.count(cost);
             // Background frames do not keep a connection open.
             if self.lane != Lane::Directory || cost > 0 {
                 connection.on_write();
@@ -134,7 +168,38 @@ impl LaneStream {
         step
     }
 
+    /// Takes the next frames of calls, and selects their stream.
+    #[inline(never)]
+    fn take_to_spread(&mut self, connection: &ConnectionDriver, lane: usize, min_rtt: Duration) -> Take<u64> {
+        let session = &connection.session;
+        let Undeclared { cost, order, declarations } =
+            match session.take_undeclared(connection.id, lane, &mut self.bytes) {
+                Take::Frames(frames) => frames,
+                Take::Empty => return Take::Empty,
+                Take::Detached => return Take::Detached,
+            };
+        let short_lanes = connection.call_streams.len() - 1;
+        // A backlog stays on one stream, where it takes turns with other transfers.
+        let may_spread = order == Order::Independent && lane < short_lanes && self.bytes.len() <= MAX_LIGHT_WRITE;
+        let write = Write { now: now(), min_rtt, declarations, max_streams: spread::MAX_STREAMS / short_lanes };
+        let mut head = Vec::new();
+        let open = || {
+            let sender = connection.connection.try_open(StreamKind::Calls)?;
+            head.push(StreamKind::Calls.to_byte());
+            Some(connection.adopt(sender, self.lane))
+        };
+        let stream = if may_spread { self.spread.select(write, open) } else { None };
+        self.is_spread = stream.is_some();
+        session.declare_calls(stream.map_or(&mut self.declared, |stream| &mut stream.declared), &mut head);
+        if !head.is_empty() {
+            head.extend_from_slice(&self.bytes);
+            self.bytes = head;
+        }
+        Take::Frames(cost)
+    }
+
     fn finish_write(&mut self, session: &Session, cost: u64) {
+        self.is_spread = false;
         self.cost = None;
         session.written(self.lane, cost);
     }

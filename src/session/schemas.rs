@@ -87,6 +87,8 @@ pub(crate) struct SentSchemas {
     accepts_shapes: bool,
     is_strict: bool,
     list: Vec<CallSchema>,
+    /// Size of all declarations, in bytes.
+    pub(super) size: u64,
     /// Numbers of the schemas of requests, by method.
     requests: BTreeMap<String, Vec<(RequestKey, u64)>>,
     responses: BTreeMap<usize, u64>,
@@ -94,7 +96,14 @@ pub(crate) struct SentSchemas {
 
 impl SentSchemas {
     pub(crate) fn new(accepts_shapes: bool, is_strict: bool) -> Self {
-        Self { accepts_shapes, is_strict, list: Vec::new(), requests: BTreeMap::new(), responses: BTreeMap::new() }
+        Self {
+            accepts_shapes,
+            is_strict,
+            list: Vec::new(),
+            size: 0,
+            requests: BTreeMap::new(),
+            responses: BTreeMap::new(),
+        }
     }
 
     /// Returns the reference to the schema of a type.
@@ -120,6 +129,7 @@ impl SentSchemas {
             return CallSchemaRef::Literal(Box::new(call_schema));
         }
         self.list.push(call_schema);
+        self.size += self.declaration(&CallSchemaRef::Indexed(number)).len() as u64;
         match usage {
             Usage::Response => _ = self.responses.insert(kind.address(), number),
             Usage::Request { method, response } => {

@@ -138,6 +138,11 @@ impl Connection {
         self.congestion.lossy.notified().await;
     }
 
+    /// Returns the minimum round trip of a long path that has lost a packet.
+    pub(crate) fn lossy_rtt(&self) -> Option<Duration> {
+        self.congestion.lossy_rtt()
+    }
+
     /// Returns the last time at which the path has worked in both directions.
     pub(crate) fn last_ack(&self) -> Option<Instant> {
         lock(&self.congestion.acks).last_due()
@@ -309,6 +314,14 @@ impl Connection {
         let mut sender = self.sender(stream, kind);
         sender.write(&[kind.to_byte()]).await?;
         Ok(sender)
+    }
+
+    /// Opens a stream if the peer allows one, and no task waits for it. The caller must send its kind.
+    pub(crate) fn try_open(&self, kind: StreamKind) -> Option<Sender> {
+        let _turn = self.windows.opening.try_lock().ok()?;
+        let opening = pin!(self.connection.open_uni());
+        let Poll::Ready(Ok(stream)) = opening.poll(&mut Context::from_waker(Waker::noop())) else { return None };
+        Some(self.sender(stream, kind))
     }
 
     pub(crate) async fn accept(&self) -> Result<Receiver, StreamError> {

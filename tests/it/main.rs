@@ -39,6 +39,7 @@ mod joining;
 mod large;
 mod lifecycle;
 mod loopback;
+mod lost_packets;
 mod macros;
 mod membership;
 mod message_faults;

@@ -9,13 +9,14 @@ use crate::id::BySerial;
 use crate::proto::flow::SizeClass;
 use crate::session::lane::{BUFFER_KEPT, Lane, Large, LargeFrame, move_frames};
 use crate::session::schemas::SentSchemas;
+use crate::wire::{CallHeader, ResponseMode};
 
 /// Capacity that the list of requests keeps after a burst.
 const REQUESTS_KEPT: usize = 1024;
 
 #[derive(Debug)]
 pub(crate) struct CallQueue {
-    pub(super) schemas: SentSchemas,
+    pub(crate) schemas: SentSchemas,
     lanes: Vec<SmallFrames>,
     /// Large frames in the order in which they were queued, each with the id of its call if it is a request.
     pub(super) large: BTreeMap<u64, (LargeFrame, Option<u64>)>,
@@ -39,6 +40,35 @@ struct SmallFrames {
     withdrawn: usize,
     /// Whether the writer has been notified of the frames.
     is_announced: bool,
+    order: Order,
+}
+
+/// Whether frames must stay on the stream of their lane.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Order {
+    /// Requests with one response, responses and replies. With a longer body, they would have another stream too.
+    #[default]
+    Independent,
+    Kept,
+}
+
+impl Order {
+    pub(super) fn of(head: &CallHeader) -> Self {
+        match head {
+            CallHeader::Request { options, .. } if options.mode == ResponseMode::Unary => Self::Independent,
+            CallHeader::Response { .. } | CallHeader::Reply { .. } => Self::Independent,
+            _ => Self::Kept,
+        }
+    }
+}
+
+/// Frames that were taken without the declarations of their schemas.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Undeclared {
+    pub(crate) cost: u64,
+    pub(crate) order: Order,
+    /// Size of the declarations that a new stream needs, in bytes.
+    pub(crate) declarations: u64,
 }
 
 #[derive(Debug)]
@@ -92,7 +122,7 @@ impl CallQueue {
     }
 
     /// Returns the number of the lane for a call. Frames with the same key and size keep their order on one
-    /// connection.
+    /// connection, unless they are [independent](Order::Independent).
     pub(super) fn lane_of(&self, key: u64, size: Size) -> usize {
         let last = self.lanes.len() - 1;
         if size == Size::Medium { last } else { (key % last as u64) as usize }
@@ -106,12 +136,15 @@ impl CallQueue {
         lane: usize,
         cost: u64,
         request: Option<u64>,
-        put: impl FnOnce(&mut SentSchemas, &mut Vec<u8>),
+        put: impl FnOnce(&mut SentSchemas, &mut Vec<u8>) -> Order,
         announce: impl FnOnce() -> bool,
     ) {
         let frames = &mut self.lanes[lane];
         let start = frames.bytes.len();
-        put(&mut self.schemas, &mut frames.bytes);
+        let order = put(&mut self.schemas, &mut frames.bytes);
+        if start == 0 || order == Order::Kept {
+            frames.order = order;
+        }
         frames.cost += cost;
         frames.unmetered += if cost == 0 { frames.bytes.len() - start } else { 0 };
         if let Some(id) = request {
@@ -176,6 +209,13 @@ impl CallQueue {
         Some(std::mem::take(&mut frames.cost))
     }
 
+    /// Like [`take`](Self::take), for a writer that selects the stream afterwards.
+    pub(crate) fn take_undeclared(&mut self, lane: usize, bytes: &mut Vec<u8>) -> Option<Undeclared> {
+        let mut all = usize::MAX;
+        let cost = self.take(lane, &mut all, bytes)?;
+        Some(Undeclared { cost, order: self.lanes[lane].order, declarations: self.schemas.size })
+    }
+
     /// Returns the key of the first large frame that is in none of these classes.
     pub(crate) fn next_large(&self, skipped: &[SizeClass]) -> Option<u64> {
         self.large.iter().find(|(_, (frame, _))| !skipped.contains(&frame.class)).map(|(key, _)| *key)
@@ -219,7 +259,11 @@ mod tests {
     use super::*;
 
     fn push(queue: &mut CallQueue, id: u64, is_request: bool) {
-        queue.push(0, 1, is_request.then_some(id), |_, bytes| bytes.extend(id.to_be_bytes()), || true);
+        let put = |_: &mut SentSchemas, bytes: &mut Vec<u8>| {
+            bytes.extend(id.to_be_bytes());
+            Order::Kept
+        };
+        queue.push(0, 1, is_request.then_some(id), put, || true);
     }
 
     /// A queue that removed each request at once would move 16,384 times half of its bytes.

@@ -22,7 +22,7 @@ use tokio::sync::Notify;
 
 use self::drain::{Drain, Sample};
 use self::floor::{Floor, RoundEnd};
-use super::acks::{Ack, AckRate, Acks, SPARSE_WINDOW_PACKETS};
+use super::acks::{Ack, AckRate, Acks, SHORT_PATH, SPARSE_WINDOW_PACKETS};
 use super::mtu::{ETHERNET_MTU, MAX_MTU, MtuRecorder};
 use crate::config::CongestionControl;
 use crate::util::budget::MemoryShare;
@@ -79,6 +79,8 @@ pub(crate) struct Congestion {
     pub(crate) acks: Mutex<Acks>,
     /// Notified by each loss while the path loses most of the data.
     pub(crate) lossy: Notify,
+    /// Minimum round trip at the last loss on a long path in microseconds, or zero.
+    lossy_rtt: AtomicU64,
     buffer_size: AtomicU64,
     /// Budget for the send buffer beyond [`UNMETERED_BUFFER`]. The controller returns it when the buffer is empty.
     pub(crate) buffer_memory: Mutex<Option<MemoryShare>>,
@@ -86,8 +88,14 @@ pub(crate) struct Congestion {
 
 impl Congestion {
     pub(crate) fn new(algorithm: Algorithm, ack_rate: AckRate, mtus: Option<MtuRecorder>) -> Arc<Self> {
-        let (acks, lossy, buffer_size, buffer_memory) = Default::default();
-        Arc::new(Self { algorithm, ack_rate, mtus, acks, lossy, buffer_size, buffer_memory })
+        let (acks, lossy, lossy_rtt, buffer_size, buffer_memory) = Default::default();
+        Arc::new(Self { algorithm, ack_rate, mtus, acks, lossy, lossy_rtt, buffer_size, buffer_memory })
+    }
+
+    /// Returns the minimum round trip of a long path that has lost a packet.
+    pub(crate) fn lossy_rtt(&self) -> Option<Duration> {
+        let micros = self.lossy_rtt.load(Ordering::Relaxed);
+        (micros > 0).then(|| Duration::from_micros(micros))
     }
 
     /// Returns the size of the send buffer that keeps the path full, in bytes.
@@ -122,6 +130,7 @@ struct Cubic {
     delivered: u64,
     /// Smoothed round trip.
     rtt: Duration,
+    min_rtt: Duration,
     /// Last packet of the ACK frame that quinn is handling, and the minimum RTT.
     batch: Option<(Ack, Duration)>,
     /// Acknowledged by that frame.
@@ -143,6 +152,7 @@ impl Cubic {
             ceiling,
             delivered: 0,
             rtt: Duration::ZERO,
+            min_rtt: Duration::ZERO,
             batch: None,
             batch_size: 0,
             shared,
@@ -166,6 +176,7 @@ impl Cubic {
     }
 
     fn update_limit(&mut self, min_rtt: Duration) {
+        self.min_rtt = min_rtt;
         let limit = if self.shared.algorithm == Algorithm::Local { LOCAL_LIMIT } else { REMOTE_LIMIT };
         self.limit = limit.max(MIN_RATE.saturating_mul(min_rtt.as_micros() as u64));
     }
@@ -248,6 +259,9 @@ impl Controller for Cubic {
         self.floor.on_congestion(now, sent, lost_bytes);
         if is_persistent {
             self.floor.limit_to(2 * u64::from(self.mtu));
+        }
+        if self.min_rtt > SHORT_PATH {
+            self.shared.lossy_rtt.store(self.min_rtt.as_micros() as u64, Ordering::Relaxed);
         }
         let losses = &mut lock(&self.shared.acks).losses;
         losses.on_lost(lost_bytes, now);

@@ -139,3 +139,14 @@ fn window_holds_the_packets_of_a_sparse_ack_while_the_path_is_fast() {
     controller.rtt += Duration::from_micros(1);
     assert_eq!(controller.window(), 3000);
 }
+
+#[test]
+fn only_a_long_path_with_a_loss_counts_as_lossy() {
+    for (min_rtt, is_long) in [(SHORT_PATH, false), (SHORT_PATH + Duration::from_micros(1), true)] {
+        let (mut controller, now) = wrap(Fixed::default(), TOLERANT);
+        controller.update_limit(min_rtt);
+        assert_eq!(controller.shared.lossy_rtt(), None);
+        controller.on_congestion_event(now, now, false, 100);
+        assert_eq!(controller.shared.lossy_rtt(), is_long.then_some(min_rtt));
+    }
+}

@@ -1,0 +1,91 @@
+//! A lost packet delays only the traffic that must follow it.
+
+use std::time::Duration;
+
+use distribute::sim::Conditions;
+use distribute::{Method, Node};
+use kit::{World, millis, secs};
+use tokio::sync::mpsc::unbounded_channel;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep};
+
+const ECHO: Method<u64, u64> = Method::new("echo");
+const RTT: Duration = Duration::from_millis(40);
+const INTERVAL: Duration = Duration::from_millis(5);
+const COUNT: u64 = 500;
+
+/// Returns connected nodes on a path that loses 3 % of the packets in each direction.
+async fn lossy_pair() -> (World, Node, Node) {
+    let world = World::new(kit::test_env::seeds(1..2).start);
+    let path = Conditions::default().latency(RTT / 2);
+    world.network.set_conditions(path.clone());
+    let (from, to) = world.pair_without_probes().await;
+    to.handle(ECHO, |n| async move { n }).unwrap();
+    from.call(to.name(), ECHO, 0).await.unwrap();
+    sleep(secs(1)).await;
+    world.network.set_conditions(path.loss(0.03));
+    (world, from, to)
+}
+
+/// Starts calls that do not wait for each other. Each task returns its latency.
+async fn start_calls(from: &Node, to: &Node) -> JoinSet<Duration> {
+    let mut calls = JoinSet::new();
+    for n in 0..COUNT {
+        let from = from.clone();
+        let to = to.name().clone();
+        calls.spawn(async move {
+            let start = Instant::now();
+            assert_eq!(from.call(&to, ECHO, n).await, Ok(n));
+            start.elapsed()
+        });
+        sleep(INTERVAL).await;
+    }
+    calls
+}
+
+/// Returns the percentage of the latencies that exceed that of the path by half a round trip.
+fn percent_late(latencies: &[Duration], path: Duration) -> usize {
+    let percent = 100 * latencies.iter().filter(|latency| **latency > path + RTT / 2).count() / latencies.len();
+    kit::print_measurement(format!("{percent} % are late"));
+    percent
+}
+
+/// 6 % of the calls lose a packet of their own.
+#[tokio::test(start_paused = true)]
+async fn calls_do_not_wait_for_each_other_also_after_a_pause() {
+    let (_world, from, to) = lossy_pair().await;
+    for _ in 0..2 {
+        let latencies = start_calls(&from, &to).await.join_all().await;
+        assert!(percent_late(&latencies, RTT) < 15);
+        sleep(secs(7)).await;
+    }
+    assert_eq!(from.stats().events.sessions_ended, 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn graceful_close_ends_all_call_streams() {
+    let (world, from, to) = lossy_pair().await;
+    start_calls(&from, &to).await.join_all().await;
+    world.network.set_conditions(Conditions::default().latency(RTT / 2));
+    let start = Instant::now();
+    from.disconnect(to.name()).await;
+    assert!(start.elapsed() < millis(500), "{:?}", start.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
+async fn casts_between_calls_keep_their_order() {
+    const NOTE: Method<u64, ()> = Method::new("note");
+    let (_world, from, to) = lossy_pair().await;
+    let (notes, mut received) = unbounded_channel();
+    to.handle_inline(NOTE, move |n| notes.send(n).unwrap()).unwrap();
+    let casting = async {
+        for n in 0..COUNT {
+            from.call(to.name(), NOTE, n).cast().await.unwrap();
+            sleep(millis(3)).await;
+        }
+    };
+    tokio::join!(casting, start_calls(&from, &to)).1.join_all().await;
+    for n in 0..COUNT {
+        assert_eq!(received.recv().await, Some(n));
+    }
+}
