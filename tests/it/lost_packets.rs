@@ -89,3 +89,67 @@ async fn casts_between_calls_keep_their_order() {
         assert_eq!(received.recv().await, Some(n));
     }
 }
+
+/// Sends messages to a number of mailboxes in turn, and returns the percentage of the late ones.
+async fn late_messages(mailboxes: usize) -> usize {
+    let (_world, from, to) = lossy_pair().await;
+    let start = Instant::now();
+    let mut readers = JoinSet::new();
+    let mut addresses = Vec::new();
+    for _ in 0..mailboxes {
+        let mut mailbox = to.mailbox::<Duration>();
+        addresses.push(mailbox.address().bind(&from));
+        readers.spawn(async move {
+            let mut latencies = Vec::new();
+            for _ in 0..COUNT as usize / mailboxes {
+                let sent = mailbox.recv().await.unwrap();
+                latencies.push(start.elapsed() - sent);
+            }
+            latencies
+        });
+    }
+    for address in addresses.iter().cycle().take(COUNT as usize) {
+        address.send(start.elapsed()).await.unwrap();
+        sleep(INTERVAL).await;
+    }
+    percent_late(&readers.join_all().await.concat(), RTT / 2)
+}
+
+#[tokio::test(start_paused = true)]
+async fn mailboxes_do_not_wait_for_each_other() {
+    assert!(2 * late_messages(20).await < late_messages(1).await);
+}
+
+/// Like [`late_messages`], for the responses of streaming calls.
+async fn late_responses(streams: u32) -> usize {
+    const TIMES: Method<(), Duration> = Method::new("times");
+    let (_world, from, to) = lossy_pair().await;
+    let start = Instant::now();
+    to.handle_stream(TIMES, move |(), mut times| async move {
+        for _ in 0..COUNT as u32 / streams {
+            times.send(start.elapsed()).await.unwrap();
+            sleep(INTERVAL * streams).await;
+        }
+    })
+    .unwrap();
+    let mut readers = JoinSet::new();
+    for _ in 0..streams {
+        let from = from.clone();
+        let to = to.name().clone();
+        readers.spawn(async move {
+            let mut times = from.call_stream(&to, TIMES, ()).await.unwrap();
+            let mut latencies = Vec::new();
+            while let Some(sent) = times.next().await {
+                latencies.push(start.elapsed() - sent.unwrap());
+            }
+            latencies
+        });
+        sleep(INTERVAL).await;
+    }
+    percent_late(&readers.join_all().await.concat(), RTT / 2)
+}
+
+#[tokio::test(start_paused = true)]
+async fn streaming_calls_do_not_wait_for_each_other() {
+    assert!(2 * late_responses(10).await < late_responses(1).await);
+}
