@@ -18,6 +18,7 @@ pub(crate) struct Options {
     previous: Option<syn::Type>,
     heap_size: Option<ExprPath>,
     shape: Option<LitBool>,
+    read_back: Option<LitBool>,
     /// Type parameters that need not be messages.
     markers: Vec<syn::Ident>,
     /// For each field of a struct that serde reads: whether it has a default.
@@ -46,10 +47,12 @@ impl Options {
             self.heap_size = Some(meta.value()?.parse()?);
         } else if meta.path.is_ident("shape") {
             self.shape = Some(meta.value()?.parse()?);
+        } else if meta.path.is_ident("read_back") {
+            self.read_back = Some(meta.value()?.parse()?);
         } else if meta.path.is_ident("marker") {
             self.markers.push(meta.value()?.parse()?);
         } else {
-            let known = "`tag`, `version`, `readable_since`, `previous`, `heap_size`, `shape`, `marker` or `crate`";
+            let known = "`tag`, `version`, `readable_since`, `previous`, `heap_size`, `shape`, `read_back`, `marker` or `crate`";
             return Err(meta.error(format!("unknown option; expected {known}")));
         }
         Ok(())
@@ -113,14 +116,16 @@ impl Options {
         })
     }
 
-    /// Returns the items for the shape. `more` has further calls that complete the layout.
+    /// Returns the items for the shape and the encoding. `more` has further calls that complete the layout.
     fn layout(&self, nested: &TokenStream, more: &TokenStream) -> TokenStream {
         let krate = self.krate();
         let has_shape = self.shape.as_ref().is_none_or(LitBool::value);
         let import = layout::import(&krate);
         let defaults = &self.defaults;
+        let read_back = self.read_back.iter();
         quote! {
             const HAS_SHAPE: bool = #has_shape;
+            #(const READ_BACK: bool = #read_back;)*
 
             fn layout() -> #krate::__private::Layout {
                 #import

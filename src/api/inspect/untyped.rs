@@ -18,7 +18,7 @@ use crate::api::rpc::server::service::Client;
 use crate::api::rpc::{Call, Method, StreamingCall};
 use crate::codec::shape::form::{Field, Form};
 use crate::codec::shape::{self, Shape};
-use crate::codec::{self, Encoded, Format, NAMED, RAW, WantsNames};
+use crate::codec::{self, Encoded, Format, NAMED, RAW, ReadBack, WantsNames};
 use crate::error::{CodecError, ParseError};
 use crate::id::NodeName;
 use crate::session::calls::items::CallKind;
@@ -127,7 +127,7 @@ fn type_with(schema: Schema) -> TypeInfo {
 
 fn to_named<V: Sendable>(value: V) -> Result<Encoded, CodecError> {
     let _format = WantsNames::new();
-    Encoded::new(&value, &|out| codec::encode(&value, out))
+    Encoded::new(&value, &|out| codec::encode(&value, out), ReadBack::Always)
 }
 
 fn convert<T: Sendable>(value: impl Sendable) -> Result<T, CodecError> {

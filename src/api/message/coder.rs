@@ -14,7 +14,7 @@ use serde::de::DeserializeOwned;
 use super::reading::Decoders;
 use super::types::{Message, decoders, known_type, named, own_type, type_info};
 use crate::codec::shape::{Argument, Describe, Layout, MessageLayout, Trace, UNTAGGED};
-use crate::codec::{self, BINCODE, Encoded};
+use crate::codec::{self, BINCODE, Encoded, ReadBack};
 use crate::error::CodecError;
 use crate::session::calls::EncodedValue;
 use crate::session::schemas::TypeInfo;
@@ -149,7 +149,7 @@ pub trait Fallback<T: ?Sized> {
     where
         T: Sendable,
     {
-        let encode = |value: T| Encoded::new(&value, &|out| codec::encode(&value, out));
+        let encode = |value: T| Encoded::new(&value, &|out| codec::encode(&value, out), ReadBack::Always);
         let decode = Decoders { hot: |body, version| codec::decode(&body, version == 1), cold: |cold, _| cold.read() };
         Coder { kind: untagged(TypeId::of::<Probe<T>>(), layout), encode, decode, is_failure: |_| false }
     }

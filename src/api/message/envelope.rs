@@ -10,7 +10,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use crate::api::message::types::{self, Message};
 use crate::api::node::handle::Node;
 use crate::codec::shape::{Declaration, MAX_SHAPE_SIZE};
-use crate::codec::{Encoded, RAW};
+use crate::codec::{Encoded, RAW, ReadBack};
 use crate::error::CodecError;
 use crate::shared::with_decoding_node;
 use crate::wire::Schema;
@@ -74,7 +74,8 @@ impl Envelope {
     }
 
     fn encode_as<M: Message>(message: &M, declare: impl FnOnce(&Schema) -> Schema) -> Result<Self, CodecError> {
-        let Encoded { format, bytes } = types::body(message)?;
+        // An envelope may be stored, and then no sender is left to repeat an unreadable value.
+        let Encoded { format, bytes } = types::body_with(message, ReadBack::Always)?;
         Ok(Self { schema: declare(&types::type_info::<M>().in_format(format).schema), body: bytes })
     }
 

@@ -119,6 +119,7 @@ macro_rules! composed_messages {
         $(impl<$($part: Message $(+ $bound $(+ $more)*)?),+> Message for $type {
             const TAG: &'static str = $tag;
             const VERSION: u32 = combined_version(&[$($part::VERSION),+]);
+            const READ_BACK: bool = $($part::READ_BACK)&&+;
             const HAS_SHAPE: bool = true;
 
             fn layout() -> Layout {
@@ -206,6 +207,7 @@ where
 {
     const TAG: &'static str = "array";
     const VERSION: u32 = T::VERSION;
+    const READ_BACK: bool = T::READ_BACK;
     const HAS_SHAPE: bool = true;
 
     fn layout() -> Layout {

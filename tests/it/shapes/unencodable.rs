@@ -129,3 +129,44 @@ async fn sender_learns_the_type_and_the_cause() {
     assert!(error.to_string().ends_with("::Refusing`: not today"), "{error}");
     assert!(log.only("cannot encode response").field("reason").contains("::Refusing`: its own encoder has failed"));
 }
+
+#[derive(Debug, PartialEq, Serialize, Deserialize, Message)]
+#[message(read_back = false)]
+#[serde(tag = "kind")]
+enum Unchecked {
+    Readable { n: u8 },
+    Unreadable { report: Report },
+}
+
+fn unreadable() -> Unchecked {
+    Unchecked::Unreadable { report: report() }
+}
+
+#[tokio::test(start_paused = true)]
+async fn value_without_read_back_fails_at_the_receiver() {
+    const GROUP: Group<Unchecked> = Group::new("unchecked");
+    const TAKE: Method<(u8, Vec<Unchecked>), ()> = Method::new("take");
+    let nodes = World::new(1).cluster(2).await;
+    let mut mailboxes = [0, 1].map(|at| nodes[at].mailbox::<Unchecked>());
+    nodes.iter().zip(&mailboxes).for_each(|(node, mailbox)| node.groups().join(GROUP, mailbox).unwrap());
+    kit::until("both members are known", || nodes[0].groups().members(GROUP).len() == 2).await;
+    mailboxes[1].address().bind(&nodes[0]).send(unreadable()).await.unwrap();
+    for value in [unreadable(), Unchecked::Readable { n: 7 }] {
+        nodes[0].groups().broadcast(GROUP, &value).await.unwrap();
+    }
+    for mailbox in &mut mailboxes {
+        assert_eq!(mailbox.recv().await, Some(Unchecked::Readable { n: 7 }));
+    }
+
+    nodes[1].handle(TAKE, |_| async {}).unwrap();
+    let error = nodes[0].call(nodes[1].name(), TAKE, (1, vec![unreadable()])).await.unwrap_err();
+    assert!(!error.to_string().contains("round-trip"), "{error}");
+    assert_eq!(error.effect(), Effect::NotDone);
+}
+
+#[test]
+fn envelope_is_always_read_back() {
+    for envelope in [Envelope::new(&unreadable()), Envelope::with_shape(&vec![unreadable()])] {
+        assert!(envelope.unwrap_err().to_string().contains("round-trip"));
+    }
+}
