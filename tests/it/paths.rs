@@ -79,6 +79,18 @@ async fn transfer_fills_a_path_that_reorders_packets() {
     assert_fills(&path(20, millis(40)).jitter(millis(5)), SMALL, [secs(1), secs(2)], 2.5).await;
 }
 
+#[tokio::test(start_paused = true)]
+#[cfg(feature = "slow")]
+async fn transfer_adapts_to_a_policer() {
+    let path = path(20, millis(40)).policer(100_000);
+    let world = world(&path);
+    let (from, to) = world.pair().await;
+    let (share, call) = measure(&from, &to, &path, SMALL, [secs(2), secs(10)]).await;
+    let dropped = world.network.stats().queue_full as f64 / connection(&from, &to).unwrap().packets_sent as f64;
+    kit::print_measurement(format!("{share:.2} of the path, {dropped:.3} of the packets dropped"));
+    assert!(share > 0.8 && call < 1.1 && dropped < 0.04, "{share} {call} {dropped}");
+}
+
 /// Asserts the share of the path that a transfer has with each seed, after its start.
 async fn assert_share_with_each_seed(path: &Conditions, seeds: Range<u64>, min_share: f64) {
     for seed in kit::test_env::seeds(seeds) {

@@ -44,6 +44,7 @@ pub struct Conditions {
     /// Size of the queue in front of the bandwidth limit, in bytes of UDP payload. Datagrams that do not fit are
     /// dropped. The default is 256 KiB.
     pub queue: usize,
+    is_policed: bool,
 }
 
 impl Default for Conditions {
@@ -58,6 +59,7 @@ impl Default for Conditions {
             mtu: 1472,
             bandwidth: None,
             queue: 256 << 10,
+            is_policed: false,
         }
     }
 }
@@ -124,6 +126,13 @@ impl Conditions {
     pub fn queue(mut self, bytes: usize) -> Self {
         self.queue = bytes;
         self
+    }
+
+    /// Replaces the queue by a token bucket of `burst` bytes. The bandwidth limit then drops datagrams, but delays none.
+    #[must_use]
+    pub fn policer(mut self, burst: usize) -> Self {
+        self.is_policed = true;
+        self.queue(burst)
     }
 }
 
@@ -231,6 +240,6 @@ impl Bottleneck {
         let until = start + Duration::from_nanos(nanos).min(MAX_FLIGHT);
         self.until = Some(until);
         self.rest = total % bandwidth;
-        Some(until)
+        Some(if conditions.is_policed { now } else { until })
     }
 }
