@@ -91,6 +91,12 @@ async fn transfer_adapts_to_a_policer() {
     assert!(share > 0.8 && call < 1.1 && dropped < 0.04, "{share} {call} {dropped}");
 }
 
+#[tokio::test(start_paused = true)]
+#[cfg(feature = "slow")]
+async fn transfer_tolerates_loss_that_a_smaller_window_does_not_lower() {
+    assert_share_with_each_seed(&path(30, millis(60)).loss(0.03), 1..3, 0.7).await;
+}
+
 /// Asserts the share of the path that a transfer has with each seed, after its start.
 async fn assert_share_with_each_seed(path: &Conditions, seeds: Range<u64>, min_share: f64) {
     for seed in kit::test_env::seeds(seeds) {

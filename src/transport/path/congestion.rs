@@ -10,6 +10,7 @@ mod drain;
 mod floor;
 #[cfg(test)]
 mod tests;
+mod tolerance;
 
 use std::any::Any;
 use std::sync::atomic::{AtomicU64, Ordering};

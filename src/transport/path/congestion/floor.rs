@@ -2,9 +2,11 @@
 //!
 //! CUBIC takes each loss for congestion, so 1 % of loss leaves it a few percent of a long path. The floor grows while
 //! the path loses few packets and has no standing queue. Where a flow fills the queue, the floor falls and CUBIC is
-//! left. The test for a queue follows TCP Veno, the two windows Compound TCP, and the limit of 2 % BBRv2.
+//! left. The test for a queue follows TCP Veno, and the two windows Compound TCP.
 
 use std::time::{Duration, Instant};
+
+use super::tolerance::Tolerance;
 
 /// A queue stands if the least RTT of a round exceeds the minimum RTT by all three of these: a share of the minimum,
 /// seconds, and the time of some packets. Smaller differences are the noise of timers.
@@ -23,9 +25,7 @@ const JITTER_GAIN: f64 = 1.0 / 16.0;
 /// The minimum RTT is that of the current and the previous period, so it follows a changed route.
 const PERIOD: Duration = Duration::from_millis(2500);
 
-/// Loss is heavy once it exceeds this rate by [`LOSS_SLACK`] packets. A policer drops packets without a queue, and
-/// only this limit makes the sender adapt to it.
-const LOSS_LIMIT: f64 = 0.02;
+/// Loss is heavy once it exceeds the [`Tolerance`] by this number of packets.
 const LOSS_SLACK: f64 = 8.0;
 
 /// Factor for the floor after heavy loss. It is that of CUBIC.
@@ -81,8 +81,9 @@ pub(super) struct Floor {
     /// Whether the path has ever lost packets because it was full.
     has_overflowed: bool,
     calm_rounds: f64,
-    /// Loss beyond [`LOSS_LIMIT`]: a leaky bucket, which acknowledgements drain.
+    /// Loss beyond the tolerance: a leaky bucket, which acknowledgements drain.
     excess_loss: f64,
+    tolerance: Tolerance,
     reduced_at: Instant,
     /// Rounds with loss but without a queue, since the last congestion.
     evidence: u32,
@@ -106,6 +107,7 @@ impl Floor {
             has_overflowed: false,
             calm_rounds: 0.0,
             excess_loss: 0.0,
+            tolerance: Tolerance::STRICT,
             reduced_at: now,
             evidence: 0,
             clean: 0.0,
@@ -132,7 +134,10 @@ impl Floor {
     pub(super) fn on_ack(&mut self, now: Instant, sent: Instant, bytes: u64) -> bool {
         let bytes = bytes as f64;
         self.clean += bytes;
-        self.excess_loss = (self.excess_loss - LOSS_LIMIT * bytes).max(0.0);
+        self.excess_loss = (self.excess_loss - self.tolerance.limit() * bytes).max(0.0);
+        if sent > self.reduced_at {
+            self.tolerance.on_ack(bytes / self.mtu);
+        }
         self.round.acked += bytes;
         self.round.least_rtt = self.round.least_rtt.min(now.saturating_duration_since(sent));
         sent > self.round.start
@@ -193,11 +198,13 @@ impl Floor {
         }
         self.round.has_loss = true;
         self.excess_loss += lost as f64;
+        self.tolerance.on_loss(lost as f64 / self.mtu);
         if lost == 0 || self.excess_loss > LOSS_SLACK * self.mtu {
             self.reduce(BETA);
             self.has_overflowed = true;
             self.evidence = 0;
             self.excess_loss = 0.0;
+            self.tolerance = Tolerance::TRIAL;
             self.reduced_at = now;
         }
     }
