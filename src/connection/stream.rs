@@ -159,6 +159,10 @@ impl LaneStream {
         if let Take::Frames(cost) = step {
             self.cost = Some(cost);
             self.spread.count(cost);
+            // Frames without a body, such as credit, have no cost.
+            if matches!(self.lane, Lane::Calls(_)) && (1..=MAX_LIGHT_WRITE as u64).contains(&cost) {
+                connection.connection.on_short_call();
+            }
             // Background frames do not keep a connection open.
             if self.lane != Lane::Directory || cost > 0 {
                 connection.on_write();

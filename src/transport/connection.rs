@@ -2,6 +2,7 @@
 
 use std::net::SocketAddr;
 use std::pin::pin;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
@@ -141,6 +142,11 @@ impl Connection {
     /// Returns the minimum round trip of a long path that has lost a packet.
     pub(crate) fn lossy_rtt(&self) -> Option<Duration> {
         self.congestion.lossy_rtt()
+    }
+
+    /// Records a short call, for which transfers keep the queue of the path short.
+    pub(crate) fn on_short_call(&self) {
+        self.congestion.has_call.store(true, Ordering::Relaxed);
     }
 
     /// Returns the last time at which the path has worked in both directions.

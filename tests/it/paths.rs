@@ -97,6 +97,27 @@ async fn transfer_tolerates_loss_that_a_smaller_window_does_not_lower() {
     assert_share_with_each_seed(&path(30, millis(60)).loss(0.03), 1..3, 0.7).await;
 }
 
+#[tokio::test(start_paused = true)]
+#[cfg(feature = "slow")]
+async fn transfer_keeps_the_queue_short_for_calls() {
+    let path = path(20, millis(40)).queue(200_000);
+    let world = world(&path);
+    let (from, to) = world.pair().await;
+    let (share, call) = measure(&from, &to, &path, SMALL, [secs(1), secs(3)]).await;
+    assert!(share > 0.93 && call < 1.4, "{share} of the path, calls take {call} round trips");
+}
+
+#[tokio::test(start_paused = true)]
+#[cfg(feature = "slow")]
+async fn transfer_beside_calls_keeps_its_share_against_plain_cubic() {
+    let world = world(&path(10, millis(40)));
+    let (mut ours, from, to) = start_flow(&world, 1, CongestionControl::LossTolerant, SMALL).await;
+    let mut cubic = start_flow(&world, 2, CongestionControl::Cubic, SMALL).await;
+    call_for(&from, &to, secs(15)).await;
+    let ratio = ours.received() as f64 / cubic.0.received() as f64;
+    assert!((0.67..1.5).contains(&ratio), "{ratio}");
+}
+
 /// Asserts the share of the path that a transfer has with each seed, after its start.
 async fn assert_share_with_each_seed(path: &Conditions, seeds: Range<u64>, min_share: f64) {
     for seed in kit::test_env::seeds(seeds) {

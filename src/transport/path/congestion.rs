@@ -4,16 +4,17 @@
 //!
 //! A short path loses few packets, so CUBIC raises its window until megabytes wait in the queues of the receiver. A
 //! small call then waits behind them. The window therefore has a limit that depends on the delay of the path. Another
-//! one [drains](drain) the long queue of a slow path.
+//! one [drains](drain) the long queue of a slow path, and a third keeps a [short queue](short_queue) for calls.
 
 mod drain;
 mod floor;
+mod short_queue;
 #[cfg(test)]
 mod tests;
 mod tolerance;
 
 use std::any::Any;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -23,6 +24,7 @@ use tokio::sync::Notify;
 
 use self::drain::{Drain, Sample};
 use self::floor::{Floor, RoundEnd};
+use self::short_queue::ShortQueue;
 use super::acks::{Ack, AckRate, Acks, SHORT_PATH, SPARSE_WINDOW_PACKETS};
 use super::mtu::{ETHERNET_MTU, MAX_MTU, MtuRecorder};
 use crate::config::CongestionControl;
@@ -54,6 +56,9 @@ const MIN_LARGE_PACKETS: u64 = 4;
 /// Round trip up to which [`SPARSE_WINDOW_PACKETS`] applies. On a slower path, that minimum would only fill a queue.
 const MAX_SPARSE_RTT: Duration = Duration::from_millis(10);
 
+/// Time after a short call for which the queue of the path stays short.
+const CALL_MEMORY: Duration = Duration::from_secs(2);
+
 /// Size of QUIC's send buffer, in windows. Data stays there until all earlier data of its stream is acknowledged,
 /// which takes several round trips if packets and their repetitions are lost.
 const BUFFER_WINDOWS: u64 = 3;
@@ -82,6 +87,8 @@ pub(crate) struct Congestion {
     pub(crate) lossy: Notify,
     /// Minimum round trip at the last loss on a long path in microseconds, or zero.
     lossy_rtt: AtomicU64,
+    /// Whether a short call was written in the current round.
+    pub(crate) has_call: AtomicBool,
     buffer_size: AtomicU64,
     /// Budget for the send buffer beyond [`UNMETERED_BUFFER`]. The controller returns it when the buffer is empty.
     pub(crate) buffer_memory: Mutex<Option<MemoryShare>>,
@@ -89,8 +96,8 @@ pub(crate) struct Congestion {
 
 impl Congestion {
     pub(crate) fn new(algorithm: Algorithm, ack_rate: AckRate, mtus: Option<MtuRecorder>) -> Arc<Self> {
-        let (acks, lossy, lossy_rtt, buffer_size, buffer_memory) = Default::default();
-        Arc::new(Self { algorithm, ack_rate, mtus, acks, lossy, lossy_rtt, buffer_size, buffer_memory })
+        let (acks, lossy, lossy_rtt, has_call, buffer_size, buffer_memory) = Default::default();
+        Arc::new(Self { algorithm, ack_rate, mtus, acks, lossy, lossy_rtt, has_call, buffer_size, buffer_memory })
     }
 
     /// Returns the minimum round trip of a long path that has lost a packet.
@@ -122,6 +129,8 @@ struct Cubic {
     cubic: Box<dyn Controller>,
     floor: Floor,
     drain: Drain,
+    short_queue: ShortQueue,
+    last_call: Option<Instant>,
     mtu: u16,
     /// Limit for the delay of the path.
     limit: u64,
@@ -148,6 +157,8 @@ impl Cubic {
             cubic,
             floor,
             drain: Drain::default(),
+            short_queue: ShortQueue::default(),
+            last_call: None,
             mtu,
             limit,
             ceiling,
@@ -168,6 +179,17 @@ impl Cubic {
         if self.has_floor() { self.floor.window() } else { 0 }
     }
 
+    fn queue_limit(&self) -> u64 {
+        self.drain.limit().min(self.short_queue.limit())
+    }
+
+    fn has_recent_call(&mut self, now: Instant) -> bool {
+        if self.shared.has_call.swap(false, Ordering::Relaxed) {
+            self.last_call = Some(now);
+        }
+        self.last_call.is_some_and(|last| now < last + CALL_MEMORY)
+    }
+
     fn min_packets(&self) -> u64 {
         match self.shared.ack_rate {
             AckRate::Sparse if self.rtt <= MAX_SPARSE_RTT => SPARSE_WINDOW_PACKETS.into(),
@@ -184,7 +206,7 @@ impl Cubic {
 
     fn end_round(&mut self, now: Instant) {
         let cubic = self.cubic.window();
-        let RoundEnd { delivered, has_queue, least_rtt } = self.floor.end_round(now, cubic);
+        let RoundEnd { delivered, has_queue, least_rtt, duration } = self.floor.end_round(now, cubic);
         self.delivered = delivered;
         if let Some(mtus) = &self.shared.mtus {
             mtus.on_round();
@@ -194,7 +216,11 @@ impl Cubic {
             self.floor.limit_to(self.limit);
             let min_rtt = self.batch.map_or(least_rtt, |(_, min_rtt)| min_rtt);
             let window = cubic.max(self.floor());
-            self.drain.end_round(Sample { delivered, least_rtt, min_rtt, window, mtu }, now);
+            let sample = Sample { delivered, least_rtt, min_rtt, window, mtu };
+            self.drain.end_round(sample, now);
+            // On a short path, the delays of busy nodes would look like a queue.
+            let has_calls = min_rtt > SHORT_PATH && self.has_recent_call(now);
+            self.short_queue.end_round(sample, duration, has_calls);
             // quinn also raises a window that flow control keeps the sender from using.
             self.ceiling = match has_queue {
                 true => (cubic + (cubic / QUEUE_GROWTH_DIVISOR).max(2 * mtu)).min(2 * delivered),
@@ -225,7 +251,7 @@ impl Controller for Cubic {
         // The window of CUBIC is in use if a sender has passed it, with the help of the floor.
         let is_unused = app_limited && !(self.has_floor() && self.delivered >= self.cubic.window());
         // A window that grew beyond the limit would not react to losses.
-        let is_limited = is_unused || self.cubic.window() >= self.limit.min(self.ceiling).min(self.drain.limit());
+        let is_limited = is_unused || self.cubic.window() >= self.limit.min(self.ceiling).min(self.queue_limit());
         self.cubic.on_ack(now, sent, bytes, is_limited, rtt);
         if self.floor.on_ack(now, sent, bytes) {
             self.end_round(now);
@@ -282,7 +308,7 @@ impl Controller for Cubic {
 
     fn window(&self) -> u64 {
         let minimum = self.min_packets() * u64::from(self.mtu);
-        self.cubic.window().max(self.floor()).min(self.drain.limit()).max(minimum).min(self.limit)
+        self.cubic.window().max(self.floor()).min(self.queue_limit()).max(minimum).min(self.limit)
     }
 
     fn metrics(&self) -> ControllerMetrics {

@@ -68,6 +68,7 @@ pub(super) struct RoundEnd {
     pub(super) delivered: u64,
     pub(super) has_queue: bool,
     pub(super) least_rtt: Duration,
+    pub(super) duration: Duration,
 }
 
 /// All sizes are in bytes.
@@ -187,7 +188,8 @@ impl Floor {
             // A sender that does not use its window does not raise it.
             self.window = self.window.max((self.window * (1.0 + step) + self.mtu).min(2.0 * round.acked));
         }
-        RoundEnd { delivered: round.acked as u64, has_queue, least_rtt: round.least_rtt }
+        let duration = now.saturating_duration_since(round.start);
+        RoundEnd { delivered: round.acked as u64, has_queue, least_rtt: round.least_rtt, duration }
     }
 
     /// Records lost bytes, or an ECN mark if there are none. `sent` is the time of the newest affected packet.

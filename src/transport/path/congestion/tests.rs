@@ -150,3 +150,12 @@ fn only_a_long_path_with_a_loss_counts_as_lossy() {
         assert_eq!(controller.shared.lossy_rtt(), is_long.then_some(min_rtt));
     }
 }
+
+#[test]
+fn call_is_remembered_for_a_time() {
+    let (mut controller, now) = wrap(Fixed::default(), TOLERANT);
+    assert!(!controller.has_recent_call(now));
+    controller.shared.has_call.store(true, Ordering::Relaxed);
+    let recent = [0, 1999, 2000].map(|millis| controller.has_recent_call(now + Duration::from_millis(millis)));
+    assert_eq!(recent, [true, true, false]);
+}
