@@ -10,7 +10,7 @@ use kit::World;
 use measure::callgrind::Callgrind;
 use measure::child::{Process, answer, read};
 
-use crate::load::{Body, Event, Order, Pattern, RECEIVERS, Readers, Workload};
+use crate::load::{Body, Event, Form, Order, Pattern, RECEIVERS, Readers, UncheckedEvent, Workload};
 use crate::ours;
 
 /// The argument of this mode.
@@ -18,13 +18,13 @@ pub(crate) const CHECK: &str = "--check";
 
 /// Counts on x86-64 with Rust 1.95. Lower one when a change has saved instructions.
 const EXPECTED: [(Workload, f64); 7] = [
-    (Workload { pattern: Pattern::Service { callers: 1 }, is_named: false }, 114_900.0),
-    (Workload { pattern: Pattern::Service { callers: 64 }, is_named: false }, 33_300.0),
-    (Workload { pattern: Pattern::GroupCall { callers: 64 }, is_named: false }, 45_200.0),
-    (Workload { pattern: Pattern::Send, is_named: false }, 7_260.0),
-    (Workload { pattern: Pattern::Send, is_named: true }, 58_200.0),
-    (Workload { pattern: Pattern::SendAll { mailboxes: 1 }, is_named: false }, 7_630.0),
-    (Workload { pattern: Pattern::Broadcast { mailboxes: 1 }, is_named: false }, 95_000.0),
+    (Workload { pattern: Pattern::Service { callers: 1 }, form: Form::Struct }, 114_900.0),
+    (Workload { pattern: Pattern::Service { callers: 64 }, form: Form::Struct }, 33_300.0),
+    (Workload { pattern: Pattern::GroupCall { callers: 64 }, form: Form::Struct }, 45_200.0),
+    (Workload { pattern: Pattern::Send, form: Form::Struct }, 7_260.0),
+    (Workload { pattern: Pattern::Send, form: Form::Named }, 58_200.0),
+    (Workload { pattern: Pattern::SendAll { mailboxes: 1 }, form: Form::Struct }, 7_630.0),
+    (Workload { pattern: Pattern::Broadcast { mailboxes: 1 }, form: Form::Struct }, 95_000.0),
 ];
 
 const MAX_RATIO: f64 = 1.05;
@@ -63,9 +63,10 @@ pub(crate) async fn run_child() {
         nodes.push(ours::start_with(builder, index < RECEIVERS).await);
     }
     for workload in std::iter::from_fn(|| read::<Workload>(std::io::stdin().lock())) {
-        match workload.is_named {
-            true => run::<Event>(&nodes, workload).await,
-            false => run::<Order>(&nodes, workload).await,
+        match workload.form {
+            Form::Struct => run::<Order>(&nodes, workload).await,
+            Form::Named => run::<Event>(&nodes, workload).await,
+            Form::Unchecked => run::<UncheckedEvent>(&nodes, workload).await,
         }
     }
 }

@@ -36,10 +36,18 @@ pub(crate) enum Pattern {
     },
 }
 
+/// Selects the type of the messages.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(crate) enum Form {
+    Struct,
+    Named,
+    Unchecked,
+}
+
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) struct Workload {
     pub(crate) pattern: Pattern,
-    pub(crate) is_named: bool,
+    pub(crate) form: Form,
 }
 
 impl Workload {
@@ -49,13 +57,18 @@ impl Workload {
         let messages = [Pattern::Send, one, hundred, Pattern::SendEach].into_iter().chain(confirmed);
         let services = [1, 8, 64].map(|callers| Pattern::Service { callers });
         let calls = services.into_iter().chain([1, 8, 64].map(|callers| Pattern::GroupCall { callers }));
-        let messages = messages.flat_map(|pattern| [false, true].map(|is_named| Self { pattern, is_named }));
-        messages.chain(calls.map(|pattern| Self { pattern, is_named: false }))
+        let messages = messages.flat_map(|pattern| [Form::Struct, Form::Named].map(|form| Self { pattern, form }));
+        let unchecked = [Pattern::Send, one].map(|pattern| Self { pattern, form: Form::Unchecked });
+        messages.chain(unchecked).chain(calls.map(|pattern| Self { pattern, form: Form::Struct }))
     }
 
     /// Returns the name of its kind, and of its variant.
     pub(crate) fn names(self) -> (String, String) {
-        let body = if self.is_named { "named body" } else { "struct" }.to_owned();
+        let body = String::from(match self.form {
+            Form::Struct => "struct",
+            Form::Named => "named body",
+            Form::Unchecked => "no read-back",
+        });
         match self.pattern {
             Pattern::Send => ("send to 1".to_owned(), body),
             Pattern::SendAll { mailboxes } => (format!("send_all to {RECEIVERS} × {mailboxes}"), body),
@@ -169,6 +182,29 @@ impl Body for Event {
 
     fn from_bytes(bytes: &[u8]) -> Self {
         serde_json::from_slice(bytes).unwrap()
+    }
+}
+
+#[derive(Serialize, Deserialize, Message)]
+#[serde(transparent)]
+#[message(read_back = false)]
+pub(crate) struct UncheckedEvent(Event);
+
+impl Body for UncheckedEvent {
+    fn new(remaining: u64) -> Self {
+        Self(Event::new(remaining))
+    }
+
+    fn remaining(&self) -> u64 {
+        self.0.remaining()
+    }
+
+    fn to_bytes(&self) -> Vec<u8> {
+        self.0.to_bytes()
+    }
+
+    fn from_bytes(bytes: &[u8]) -> Self {
+        Self(Event::from_bytes(bytes))
     }
 }
 

@@ -9,7 +9,7 @@ use measure::child::{Process, answer, read};
 use measure::hosts;
 use serde::{Deserialize, Serialize};
 
-use crate::load::{Body, Event, Order, RECEIVERS, Readers, Workload};
+use crate::load::{Body, Event, Form, Order, RECEIVERS, Readers, UncheckedEvent, Workload};
 use crate::{nats, ours};
 
 #[derive(Serialize, Deserialize)]
@@ -125,16 +125,18 @@ pub(crate) async fn run_child() {
     for request in std::iter::from_fn(|| read(std::io::stdin().lock())) {
         match request {
             Request::Subscribe(workload) => {
-                readers = match workload.is_named {
-                    true => library.subscribe::<Event>(workload, index).await,
-                    false => library.subscribe::<Order>(workload, index).await,
+                readers = match workload.form {
+                    Form::Struct => library.subscribe::<Order>(workload, index).await,
+                    Form::Named => library.subscribe::<Event>(workload, index).await,
+                    Form::Unchecked => library.subscribe::<UncheckedEvent>(workload, index).await,
                 };
                 answer(());
             }
             Request::Send(workload, count) => {
-                let sending = match workload.is_named {
-                    true => tokio::spawn(library.clone().send::<Event>(workload, count)),
-                    false => tokio::spawn(library.clone().send::<Order>(workload, count)),
+                let sending = match workload.form {
+                    Form::Struct => tokio::spawn(library.clone().send::<Order>(workload, count)),
+                    Form::Named => tokio::spawn(library.clone().send::<Event>(workload, count)),
+                    Form::Unchecked => tokio::spawn(library.clone().send::<UncheckedEvent>(workload, count)),
                 };
                 answer(sending.await.unwrap());
             }
