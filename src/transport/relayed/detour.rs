@@ -308,3 +308,34 @@ impl AsyncUdpSocket for DetourSocket {
         self.direct.may_fragment()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The connection fails again after its detour. Returns whether a direct packet ends the next detour after some time.
+    fn recovers(failure: Duration, silence: Duration) -> bool {
+        let detours = Detours::default();
+        let peer = ShortId(1);
+        let packets = [RecvMeta { addr: ([10, 0, 0, 1], 1).into(), ..RecvMeta::default() }];
+        let address = packets[0].addr;
+        let start = now();
+        detours.start(peer, address, start);
+        detours.on_received(&packets);
+        detours.on_failure(address, start + failure);
+        detours.start(peer, address, start + failure);
+        let check = || detours.check(peer, address, Duration::ZERO, start + failure + silence);
+        assert_eq!(check(), PathState::Silent);
+        detours.on_received(&packets);
+        check() != PathState::Silent
+    }
+
+    #[test]
+    fn path_is_unreliable_after_a_new_failure_and_until_its_relay_is_silent() {
+        let moment = Duration::from_millis(1);
+        assert!(recovers(SETUP_TIME - moment, Duration::ZERO));
+        assert!(!recovers(SETUP_TIME, Duration::ZERO));
+        assert!(!recovers(SETUP_TIME, REPLACE_DELAY - moment));
+        assert!(recovers(SETUP_TIME, REPLACE_DELAY));
+    }
+}
