@@ -572,7 +572,7 @@ impl Session {
         })
     }
 
-    /// Like [`take`](Self::take) for a [`Lane::Calls`]. The frames need those of [`declare_calls`](Self::declare_calls).
+    /// Like [`take`](Self::take) for a [`Lane::Calls`]. [`declare_calls`](Self::declare_calls) writes their schemas.
     pub(crate) fn take_undeclared(
         &self,
         connection: ConnectionId,

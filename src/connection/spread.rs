@@ -12,7 +12,7 @@ pub(super) const MAX_STREAMS: usize = 16;
 /// Number of round trips after a write in which its repetition may still hold up the stream.
 const REPAIR_ROUND_TRIPS: u32 = 3;
 
-/// Each stream repeats the declarations of the session. Those of new streams may take this number of bytes, and this part
+/// Each stream repeats the declarations of the session. On new streams, they may take this number of bytes, and this part
 /// of the bytes of the calls, so that they do not fill a slow path.
 const FREE_DECLARATIONS: u64 = 2048;
 const DECLARATION_DIVISOR: u64 = 4;
