@@ -118,7 +118,8 @@ async fn call(node: &Node, source: &Source, progress: &mut Progress) -> Result<I
             }
             Err(error) => Some(error.to_string()),
         };
-        on_receipt(source, reader.cursor.after, refusal.or(reader.refusal.take()));
+        let own_refusal = reader.refusal.take();
+        on_receipt(source, reader.cursor.after, refusal.or(own_refusal));
     }
 }
 
