@@ -93,7 +93,8 @@ impl RawPublisher {
         if body.len() > MAX_VALUE_SIZE {
             return Err(FeedError::TooLarge { size: body.len(), max: MAX_VALUE_SIZE });
         }
-        let header = envelope.with_body(Bytes::new());
+        // The log compares headers. With AVX-512, `memcmp` is slow for the dangling pointer of `Bytes::new`.
+        let header = envelope.with_body(Bytes::from_static(&b" "[..0]));
         self.source.on_key_used(key);
         self.source.write(|log| log.publish(key.as_bytes(), header, &body))
     }

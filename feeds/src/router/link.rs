@@ -415,9 +415,10 @@ impl Link {
         match (page.own, &page.early) {
             (Some(own), _) if self.end_probe(probe_of(own.id), queues) => self.start_late(probe_of(own.id), queues),
             (Some(own), _) => {
-                for &id in page.also_for.iter().chain([&own.id]) {
-                    self.on_own_page(OwnPage { id, ..own }, &page, &items, queues)?;
+                for &id in &page.also_for {
+                    self.on_own_page(OwnPage { id, ..own }, &page, items.clone(), queues)?;
                 }
+                self.on_own_page(own, &page, items, queues)?;
             }
             (None, Some(early)) => self.on_early_page(early, &page, &items, queues),
             (None, None) if page.is_reset => self.detach_all(queues),
@@ -451,7 +452,7 @@ impl Link {
         &mut self,
         own: OwnPage,
         page: &Page,
-        items: &[Numbered],
+        items: Vec<Numbered>,
         queues: &mut Queues,
     ) -> Result<(), Violation> {
         let OwnPage { id, mut next, then } = own;
@@ -477,8 +478,8 @@ impl Link {
             self.tell_position(id, cursor, queues);
         }
         for Numbered { item, .. } in items {
-            if item.number > passed && concerns(item, &queues.get(id).pattern) {
-                self.push(id, item.clone(), queues);
+            if item.number > passed && concerns(&item, &queues.get(id).pattern) {
+                self.push(id, item, queues);
             }
         }
         if then != Then::NextPage || !matches!(from, Position::At(_)) {

@@ -16,6 +16,7 @@ pub(crate) struct CheckedPage {
     pub(crate) items: Vec<Numbered>,
 }
 
+#[derive(Clone)]
 pub(crate) struct Numbered {
     pub(super) item: Arc<Item>,
     pub(super) is_replaced: bool,
