@@ -44,12 +44,14 @@ struct SmallFrames {
 }
 
 /// Whether frames must stay on the stream of their lane.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Order {
     /// Requests with one response, responses and replies. With a longer body, they would have another stream too.
     #[default]
     Independent,
     Kept,
+    /// Casts and cancels. Their sender cannot wait for their effect, so its next calls stay behind them too.
+    Leading,
 }
 
 impl Order {
@@ -57,6 +59,8 @@ impl Order {
         match head {
             CallHeader::Request { options, .. } if options.mode == ResponseMode::Unary => Self::Independent,
             CallHeader::Response { .. } | CallHeader::Reply { .. } => Self::Independent,
+            CallHeader::Request { options, .. } if options.mode == ResponseMode::None => Self::Leading,
+            CallHeader::Cancel { .. } => Self::Leading,
             _ => Self::Kept,
         }
     }
@@ -142,7 +146,7 @@ impl CallQueue {
         let frames = &mut self.lanes[lane];
         let start = frames.bytes.len();
         let order = put(&mut self.schemas, &mut frames.bytes);
-        if start == 0 || order == Order::Kept {
+        if start == 0 || order > frames.order {
             frames.order = order;
         }
         frames.cost += cost;
