@@ -187,7 +187,8 @@ async fn read_new(
                 StreamKind::Calls | StreamKind::Items | StreamKind::LargeCall | StreamKind::LargeMessage => {
                     Handoff::new(read(reader, kind).in_current_span()).await
                 }
-                _ => read(reader, kind).await,
+                // Without a box, the other kinds would have unused space for this future.
+                _ => Box::pin(read(reader, kind)).await,
             }
         }
         None if kind & SKIPPABLE != 0 => {
@@ -281,8 +282,8 @@ impl Reader {
         let mut calls = CallReader::new(self.driver.clone(), kind);
         loop {
             match kind {
-                StreamKind::Membership => self.forward_packets().await?,
-                StreamKind::Directory => self.forward_directory().await?,
+                StreamKind::Membership => Box::pin(self.forward_packets()).await?,
+                StreamKind::Directory => Box::pin(self.forward_directory()).await?,
                 StreamKind::Calls | StreamKind::Items | StreamKind::LargeCall => {
                     calls.handle(&mut || self.next_frame()).await?
                 }
@@ -352,9 +353,9 @@ impl Reader {
         } else if bytes > reserved {
             // Release the memory of the previous frame first, so that no reader waits while it holds memory.
             self.memory = None;
-            let memory =
-                frame_memory::reserve(&self.driver, (&mut self.stream, kind), bytes, self.frames.missing()).await;
-            self.memory = memory.map_err(StreamFailure::Undecodable)?;
+            let reserving = frame_memory::reserve(&self.driver, (&mut self.stream, kind), bytes, self.frames.missing());
+            // Idle readers need no space for this future.
+            self.memory = Box::pin(reserving).await.map_err(StreamFailure::Undecodable)?;
             self.frames.reserve_missing();
         }
         Ok(())
