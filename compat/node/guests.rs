@@ -23,14 +23,12 @@ impl Guests {
         match *words {
             ["gate"] => Ok(json!(self.gate.insert(open_gate(member).await?).node().name())),
             // Returns the refusal of the gate, if there is one.
-            ["connect", file, ref gates @ ..] => {
+            ["connect", file, gate] => {
                 let builder = Node::guest(GuestCredential::load(file)?).bind("127.0.0.1:0".parse()?);
-                let builder = gates.iter().fold(builder, |builder, gate| builder.join(*gate));
-                let guest = self.guest.insert(builder.start().await?);
+                let guest = self.guest.insert(builder.join(gate).start().await?);
                 let report = guest.join_report().timeout(LONG).await;
                 Ok(json!(report.failed().next().map(|(_, error)| format!("{error:?}"))))
             }
-            ["present-gate"] => Ok(json!(guest()?.sessions().first().map(|gate| gate.name().clone()))),
             ["renew", file] => {
                 let renewal = guest()?.call(GATE, RENEW, ()).timeout(LONG).await?;
                 GuestCredential::load(file)?.renewed(&renewal)?.save(file)?;

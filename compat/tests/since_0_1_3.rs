@@ -5,7 +5,7 @@ mod gaps;
 
 use serde_json::{Value, json};
 
-use crate::harness::{Build, Cluster, Process, call_between, new_database, output_of, until};
+use crate::harness::{Build, Cluster, Process, call_between, new_database, output_of};
 
 in_both_orders!(
     feed_delivers_until_its_publisher_has_stopped,
@@ -173,21 +173,6 @@ fn guest_uses_its_gate(gate: Build, guest: Build) {
     let cluster = Cluster::new();
     write_files_of_guests(&cluster, gate);
     use_files_of_guests(&cluster, gate, guest);
-}
-
-#[test]
-#[ignore = "run compat/check.sh"]
-fn released_guest_leaves_a_gate_that_is_cut_off() {
-    let cluster = Cluster::new();
-    write_files_of_guests(&cluster, Build::Current);
-    let members = ["a", "b"].map(|name| cluster.start(Build::Current, name, ""));
-    let gates = members.each_ref().map(|member| member.run("guests gate").as_str().unwrap().to_owned());
-    let device = cluster.start(Build::Released, "device", "");
-    device.run(format!("guests connect pump.guest {}", gates.join(" ")));
-    let first = gates.iter().position(|gate| device.run("guests present-gate") == **gate).unwrap();
-    let peer = cluster.join(Build::Current, "peer", &members[first], "");
-    peer.signal("STOP");
-    until("the guest is at the other gate", || device.run("guests present-gate") == gates[1 - first]);
 }
 
 fn supervised_actors_restart_for_their_callers(caller: Build, callee: Build) {

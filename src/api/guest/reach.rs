@@ -13,11 +13,9 @@ use crate::event_log::target;
 use crate::proto::guest::impairment::{Impairment, Reach};
 use crate::proto::membership::{Member, MemberState};
 use crate::shared::Shared;
-use crate::shared::commands::SessionCommand;
 use crate::util::clock::now;
 use crate::util::sync::lock;
 use crate::util::tasks::{SpawnBoxed, spawn_boxed};
-use crate::wire::Capability;
 
 /// Duration of a measurement, and time limit of its pings and checks.
 const INTERVAL: Duration = Duration::from_secs(5);
@@ -104,16 +102,6 @@ impl Watcher {
         drop(impairment);
         if before == 0 {
             tracing::warn!(target: target::NODE, responding = reach.responding, "gate is cut off from its cluster");
-            self.disconnect_old_guests();
-        }
-    }
-
-    /// A guest of 0.1.3 ignores the announcement. After a session, it tries its other gates first.
-    fn disconnect_old_guests(&self) {
-        for session in self.gate.sessions() {
-            if !session.capabilities.has(Capability::SharedCredit) {
-                self.gate.command(SessionCommand::Disconnect { peer: session.peer.name().clone() });
-            }
         }
     }
 }

@@ -1,7 +1,7 @@
 //! The impairment of a gate: a number that is 0 while its member works, and higher the less the member reaches.
 //!
-//! A gate cannot tell a partition from the crash of the other members. So it keeps the sessions of the guests that know
-//! impairments. It announces the number, and another gate admits the guest only if its own number is lower.
+//! A gate cannot tell a partition from the crash of the other members. So it never ends a session because of its
+//! impairment. It announces the number, and another gate admits the guest only if its own number is lower.
 
 use std::time::{Duration, Instant};
 
