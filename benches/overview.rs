@@ -77,7 +77,7 @@ fn main() -> ExitCode {
 
 /// Builds the parts that can run, in parallel.
 fn build() -> bool {
-    println!("Building the benchmarks. They then run for about four minutes.");
+    println!("Building the benchmarks. They then run for several minutes.");
     let mut cargo = cargo_bench();
     for part in PARTS.iter().filter(|part| (part.check)().is_ok()) {
         cargo.args(["--bench", part.bench]);

@@ -1,4 +1,4 @@
-//! Finds the members that have started while this node was cut off from them. They could not count what it has missed.
+//! Finds the members that have started while this node was cut off from them. They have not counted its missed broadcasts.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -12,8 +12,9 @@ pub(crate) const REUNION_TIME: Duration = Duration::from_secs(10);
 pub(super) struct Reunions {
     /// Time at which a dead member has last returned.
     last_return: Option<Instant>,
-    /// The members that have joined since the last return, and those that have joined close to any return.
+    /// Members that have joined since the last return, and are not in `found`.
     joined: BTreeMap<NodeName, Instant>,
+    /// Members that have joined within [`REUNION_TIME`] of a return.
     found: BTreeMap<NodeName, Instant>,
     /// Whether this node has forgotten its dead peers. They then return as new members.
     has_lost_all: bool,
