@@ -25,7 +25,10 @@ use crate::transport::Network;
 use crate::wire::{NodeFlags, Purpose};
 
 impl Node {
-    /// Returns a builder for a node with the given name, `local@host` or `local@host:port`.
+    /// Returns a builder for a member of a cluster. Its name is `local@host` or `local@host:port`.
+    ///
+    /// The identity is the [`Cookie`] of the cluster, or an [`Identity`] with certificates. The node has
+    /// [strict names](NodeBuilder::strict_names), so other builds of the program read its values as serde_json would.
     ///
     /// Other nodes dial the host and port of the name, so a host like `0.0.0.0` fails with
     /// [`StartError::InvalidAddress`] when the node starts. To listen on all addresses of the machine, use
@@ -42,10 +45,17 @@ impl Node {
     /// # let directory = tempfile::tempdir().expect("a directory");
     /// # let path = directory.path().join("cluster.cookie");
     /// let cookie = Cookie::load_or_generate(path)?;
-    /// let node = Node::builder("shop@127.0.0.1:0").cookie(cookie).start().await?;
+    /// let node = Node::member("shop@127.0.0.1:0", cookie).start().await?;
     /// # node.shutdown().await;
     /// # Ok(()) }
     /// ```
+    pub fn member(name: impl IntoNodeName, identity: impl Into<Identity>) -> NodeBuilder {
+        Self::builder(name).strict_names().identity(identity)
+    }
+
+    /// Returns a builder without credentials and without [strict names](NodeBuilder::strict_names).
+    ///
+    /// Prefer [`Node::member`], unless the program relies on readers that guess a renamed field.
     pub fn builder(name: impl IntoNodeName) -> NodeBuilder {
         NodeBuilder {
             name: name.into_node_name().map_err(invalid_name),
@@ -74,7 +84,7 @@ impl Node {
     }
 }
 
-/// Configures and starts a node. Created by [`Node::builder`].
+/// Configures and starts a node. Created by [`Node::member`].
 #[must_use = "a node is started by `start`"]
 pub struct NodeBuilder {
     name: Result<NodeName, StartError>,
@@ -126,8 +136,8 @@ const MAX_ZONE_LEN: usize = 64;
 pub const MAX_SCOPES: usize = 64;
 
 impl NodeBuilder {
-    /// Sets the cookie that all nodes of the cluster share. Either a cookie or an [`identity`](Self::identity) is
-    /// required.
+    /// Sets the cookie that all nodes of the cluster share. [`Node::builder`] requires either a cookie or an
+    /// [`identity`](Self::identity).
     pub fn cookie(self, cookie: Cookie) -> Self {
         self.identity(Identity::cookie(cookie))
     }
@@ -454,15 +464,32 @@ impl NodeBuilder {
     }
 
     /// Sets the configuration: timeouts, intervals and limits.
+    ///
+    /// Replaces all earlier settings, including the preset of a guest. [`configure`](Self::configure) changes single ones.
     pub fn config(mut self, config: Config) -> Self {
         let Config { strict_names, has_tunnel, ignores_tunnel_dates, .. } = self.config;
         self.config = Config { strict_names, has_tunnel, ignores_tunnel_dates, ..config };
         self
     }
 
-    /// Lets other builds read the values of this node only by name, as serde_json would. Recommended for all programs.
+    /// Changes single settings, and keeps the others: the defaults, an earlier [`config`](Self::config), or the preset of a guest.
     ///
-    /// By default, a reader guesses that a field or variant with an unknown name was renamed, if it has the same place and
+    /// ```
+    /// use distribute::{Cookie, Node};
+    ///
+    /// let builder = Node::member("shop@127.0.0.1:4370", Cookie::generate())
+    ///     .configure(|config| config.max_message_size = 1 << 20);
+    /// ```
+    pub fn configure(self, change: impl FnOnce(&mut Config)) -> Self {
+        let mut config = self.config.clone();
+        change(&mut config);
+        self.config(config)
+    }
+
+    /// Lets other builds read the values of this node only by name, as serde_json would. [`Node::member`] sets this.
+    /// Call it for each guest.
+    ///
+    /// Without it, a reader guesses that a field or variant with an unknown name was renamed, if it has the same place and
     /// type as a new one. If one was in fact removed and the other added, a value arrives in the wrong field. With this
     /// setting, a rename needs `#[serde(alias)]`.
     ///

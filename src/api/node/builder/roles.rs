@@ -61,10 +61,4 @@ impl NodeBuilder {
     pub(crate) fn with_gate(self, state: Arc<GateState>, network: Network) -> Self {
         Self { identity: Some(NodeCredentials::Gate(state)), network, ..self }
     }
-
-    pub(crate) fn configure(self, change: impl FnOnce(&mut Config)) -> Self {
-        let mut config = self.config.clone();
-        change(&mut config);
-        self.config(config)
-    }
 }
