@@ -1,0 +1,34 @@
+//! Events of entities.
+
+use distribute_entities::{Watch, WatchEvent};
+use futures_util::{Stream, StreamExt};
+use schemars::JsonSchema;
+use serde::Serialize;
+
+use crate::{Failure, TARGET};
+
+/// A change of a live view.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
+#[serde(tag = "type", rename_all = "snake_case")]
+#[schemars(rename = "ViewOf{T}")]
+#[non_exhaustive]
+pub enum ViewEvent<T> {
+    /// The view is current.
+    Current {
+        /// Its value.
+        value: T,
+    },
+    /// The last value may be outdated, until the next one arrives.
+    CutOff,
+}
+
+/// Returns the events of [`watch_events`](distribute_entities::EntityCall::watch_events). The cause of an outage is only logged.
+pub fn view<T>(watch: Watch<WatchEvent<T>>) -> impl Stream<Item = Result<ViewEvent<T>, Failure>> {
+    watch.map(|event| match event? {
+        WatchEvent::Current(value) => Ok(ViewEvent::Current { value }),
+        WatchEvent::CutOff(cause) => {
+            tracing::warn!(target: TARGET, error = &cause as &dyn std::error::Error, "view is cut off");
+            Ok(ViewEvent::CutOff)
+        }
+    })
+}
