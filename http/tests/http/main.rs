@@ -1,0 +1,11 @@
+//! The bridge through its public API. `../../checks` tests it with the tools of other languages.
+
+mod adapters;
+mod calls;
+mod client;
+mod document;
+mod failures;
+mod outages;
+mod server;
+mod streams;
+mod webhooks;

@@ -1,0 +1,69 @@
+//! The stop of a server on loopback.
+
+use std::net::SocketAddr;
+
+use axum::extract::ConnectInfo;
+use axum::http::request::Parts;
+use axum::response::sse::{Event, Sse};
+use axum::routing::post;
+use distribute::Method;
+use distribute_http::{Bridge, Empty, Failure, serve};
+use futures_util::stream;
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::oneshot;
+
+use crate::client::node;
+
+/// Returns when the server waits for a body of two bytes.
+async fn send_head(address: SocketAddr, route: &str) -> BufReader<TcpStream> {
+    let mut socket = BufReader::new(TcpStream::connect(address).await.unwrap());
+    let headers = "content-type: application/json\r\ncontent-length: 2\r\nexpect: 100-continue";
+    socket.write_all(format!("POST /{route} HTTP/1.1\r\n{headers}\r\n\r\n").as_bytes()).await.unwrap();
+    skip_to(&mut socket, "HTTP/1.1 100 Continue").await;
+    socket
+}
+
+async fn skip_to(socket: &mut BufReader<TcpStream>, line: &str) {
+    let mut lines = socket.lines();
+    while lines.next_line().await.unwrap().expect(line) != line {}
+}
+
+#[tokio::test]
+async fn stop_ends_streams_and_finishes_calls_despite_a_stalled_client() {
+    const DOUBLE: Method<u32, u32> = Method::new("double");
+    let node = node().await;
+    node.handle(DOUBLE, async |n| 2 * n).unwrap();
+    let caller = node.clone();
+    let authenticate = async |head: Parts| Ok(head.extensions.get::<ConnectInfo<SocketAddr>>().unwrap().ip());
+    let router = Bridge::new(&node, authenticate)
+        .call("double", async move |user, n| Ok((user, caller.call(caller.name(), DOUBLE, n).await?)))
+        .events("quiet", async |_, _: Empty| Ok(stream::pending::<Result<(), Failure>>()))
+        .router()
+        .route("/plain", post(async |_: String| Sse::new(stream::pending::<Result<Event, Failure>>())));
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap();
+    let (stop, stopped) = oneshot::channel::<()>();
+    let program = tokio::spawn(async move {
+        serve(listener, router, stopped).await;
+        node.shutdown().await;
+    });
+
+    let _stalled = send_head(address, "double").await;
+    let mut call = send_head(address, "double").await;
+    let mut events = send_head(address, "quiet").await;
+    let mut plain = send_head(address, "plain").await;
+    for socket in [&mut events, &mut plain] {
+        socket.write_all(b"{}").await.unwrap();
+        skip_to(socket, "HTTP/1.1 200 OK").await;
+    }
+    drop(stop);
+    skip_to(&mut events, "event: failure").await;
+    kit::within(kit::secs(60), skip_to(&mut plain, "0")).await; // the last chunk
+    call.write_all(b"21").await.unwrap();
+    let mut response = String::new();
+    call.read_to_string(&mut response).await.unwrap();
+    assert!(response.ends_with(r#"["127.0.0.1",42]"#), "{response}");
+    tokio::time::pause();
+    kit::within(kit::secs(20), program).await.unwrap();
+}
