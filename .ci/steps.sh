@@ -1,7 +1,7 @@
 # Runs the steps of `.ci/run` and `.ci/long`. The step NAME is the function `step_NAME`.
 
-# The libraries. The last two packages enable their features.
-documented=(--package={distribute,distribute-entities,distribute-feeds,distribute-macros,distribute-tests,rooms})
+# The libraries. The last three packages enable their features.
+documented=(--package={distribute,distribute-entities,distribute-feeds,distribute-http,distribute-macros,distribute-tests,rooms,shops})
 
 work=$(mktemp -d)
 declare -A background=()

@@ -1,6 +1,6 @@
 """Processes, requests and headless Chromium, for the checks of the examples with a page."""
 
-import base64, contextlib, json, os, pathlib, shutil, socket, subprocess, sys, time, urllib.parse, urllib.request
+import base64, contextlib, json, os, pathlib, shutil, socket, subprocess, sys, time, urllib.error, urllib.parse, urllib.request
 
 TIMEOUT = 90
 GRACE_PERIOD = 20
@@ -14,6 +14,14 @@ def request(method, url, body=None):
     sent = urllib.request.Request(url, data, {"content-type": "application/json"}, method=method)
     with without_proxy.open(sent, timeout=TIMEOUT) as response:
         return json.loads(response.read() or "null")
+
+
+def rejects_foreign_host(url):
+    try:
+        without_proxy.open(urllib.request.Request(url, headers={"host": "example.com"}), timeout=TIMEOUT)
+    except urllib.error.HTTPError as error:
+        return error.code == 403
+    return False
 
 
 def send_half_a_request(url):
@@ -49,7 +57,7 @@ class Browser:
         flags = ["--headless", "--disable-gpu", "--disable-background-networking", "--disable-component-update"]
         flags += ["--no-proxy-server", "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1"]
         flags += ["--disable-dev-shm-usage", f"--window-size=940,{height}", *["--no-sandbox"] * (os.geteuid() == 0)]
-        wanted = {"goog:chromeOptions": {"args": flags}, "timeouts": {"implicit": 1000 * TIMEOUT}}
+        wanted = {"goog:chromeOptions": {"args": flags}, "timeouts": {"implicit": 1000 * TIMEOUT}, "acceptInsecureCerts": True}
         session = request("POST", f"{driver}/session", {"capabilities": {"alwaysMatch": wanted}})
         self.session = f"{driver}/session/{session['value']['sessionId']}"
         cleanup.callback(request, "DELETE", self.session)
