@@ -10,7 +10,7 @@ import time, uuid
 
 sys.dont_write_bytecode = True
 sys.path.append(str(pathlib.Path(__file__).resolve().parent.parent / "common"))
-from web import GRACE_PERIOD, TIMEOUT, Browser, cleanup, request, send_half_a_request, start, start_driver, until, without_proxy
+from web import GRACE_PERIOD, TIMEOUT, Browser, cleanup, rejects_foreign_host, request, send_half_a_request, start, start_driver, until, without_proxy
 
 DISCONNECTED = (OSError, http.client.HTTPException)
 
@@ -78,6 +78,7 @@ def check_load(site):
     hosts = []
     for _ in range(3):
         hosts.append(Host(site, hosts))
+    assert rejects_foreign_host(f"{hosts[0].url}/auctions") and rejects_foreign_host(f"{hosts[0].url}/list")
     load = Load(hosts)
     cleanup.callback(load.is_ending.set)
     threads = concurrent.futures.ThreadPoolExecutor(12)

@@ -5,10 +5,11 @@ use std::time::{Duration, SystemTime};
 use distribute::Message;
 use distribute_entities::{EntityContext, entity};
 use rust_decimal::Decimal;
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub(crate) struct Offer {
     title: String,
     seconds: u32,
@@ -16,7 +17,7 @@ pub(crate) struct Offer {
     details: serde_json::Value,
 }
 
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub(crate) struct Bid {
     /// Chosen by the bidder, so that a repeated call places one bid.
     id: Uuid,
@@ -24,7 +25,7 @@ pub(crate) struct Bid {
     amount: Decimal,
 }
 
-#[derive(Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(tag = "phase", rename_all = "snake_case")]
 pub(crate) enum Status {
     Unknown,
@@ -32,7 +33,7 @@ pub(crate) enum Status {
     Closed { offer: Offer, best: Option<Bid> },
 }
 
-#[derive(Debug, PartialEq, Serialize, Deserialize, thiserror::Error)]
+#[derive(Debug, PartialEq, Serialize, Deserialize, JsonSchema, thiserror::Error)]
 pub(crate) enum Refusal {
     #[error("Another auction has this id.")]
     Taken,

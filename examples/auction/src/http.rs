@@ -3,20 +3,19 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use axum::extract::{DefaultBodyLimit, Path, State};
+use axum::extract::{DefaultBodyLimit, Path, Request};
 use axum::http::StatusCode;
 use axum::response::sse::{Event, KeepAlive, Sse};
-use axum::response::{Html, IntoResponse, Response};
-use axum::routing::{get, put};
-use axum::{BoxError, Json, Router};
-use distribute::Message;
-use distribute::error::CallError;
-use distribute_entities::{Entities, Key, SqliteStore, StoreError, store};
-use futures_util::future::{BoxFuture, Shared};
+use axum::response::{Html, IntoResponse};
+use axum::routing::{get, post, put};
+use axum::{BoxError, Json, Router, middleware};
+use distribute::{Message, Node};
+use distribute_entities::{Entities, SqliteStore, store};
+use distribute_http::{Bridge, Empty, Failure, events, javascript, localhost};
 use futures_util::{StreamExt, TryStreamExt};
 use uuid::Uuid;
 
-use crate::auction::{Auction, Bid, Offer, Refusal, Status};
+use crate::auction::{Auction, Refusal, Status};
 
 /// Lets a call wait for the successor of a crashed host.
 const TIMEOUT: Duration = Duration::from_secs(15);
@@ -24,65 +23,48 @@ const TIMEOUT: Duration = Duration::from_secs(15);
 /// Maximum size of a request, in bytes.
 const MAX_BODY_SIZE: usize = 2048;
 
-#[derive(Clone)]
-pub(crate) struct Site {
-    pub(crate) auctions: Entities<Auction>,
-    pub(crate) store: SqliteStore,
-    /// Ends the streams of events, for which a shutdown would wait.
-    pub(crate) stop: Shared<BoxFuture<'static, ()>>,
-}
+pub(crate) fn router(node: &Node, store: SqliteStore) -> Router {
+    // Each handler copies these references, instead of getting a clone.
+    let (auctions, store) = &*Box::leak(Box::new((Entities::<Auction>::new(node), store)));
+    let open = async move |id: Uuid, offer| Ok(auctions.get(id).open(offer).timeout(TIMEOUT).await?);
+    let bid = async move |id: Uuid, bid| Ok(auctions.get(id).bid(bid).timeout(TIMEOUT).await?);
+    let bids = async move |id: Uuid| auctions.get(id).bids().timeout(TIMEOUT).await.map_err(Failure::from);
 
-pub(crate) fn router(site: Site) -> Router {
+    let bridge = Bridge::new(node, localhost)
+        .max_body_size(MAX_BODY_SIZE)
+        .call("list", async move |(), _: Empty| list(auctions, store).await)
+        .try_call("open", async move |(), (id, offer)| open(id, offer).await)
+        .try_call("bid", async move |(), (id, new)| bid(id, new).await)
+        .events("status", async move |(), id: Uuid| Ok(events::view(auctions.get(id).status().watch_events())));
+
+    // The same operations as REST routes.
+    let events = async move |Path(id): Path<Uuid>| {
+        let statuses = auctions.get(id).status().watch();
+        let events = statuses.map(|status| Ok::<_, BoxError>(Event::default().json_data(status?)?));
+        Sse::new(events).keep_alive(KeepAlive::new())
+    };
     Router::new()
         .route("/", get(Html(include_str!("page.html"))))
-        .route("/auctions", get(list))
-        .route("/auctions/{id}", put(open))
-        .route("/auctions/{id}/bids", get(bids).post(bid))
+        .route("/bridge.js", get(javascript))
+        .route("/auctions", get(async move || list(auctions, store).await.map(Json)))
+        .route("/auctions/{id}", put(async move |Path(id), Json(offer)| open(id, offer).await.map(conflict)))
+        .route("/auctions/{id}/bids", post(async move |Path(id), Json(new)| bid(id, new).await.map(conflict)))
+        .route("/auctions/{id}/bids", get(async move |Path(id)| bids(id).await.map(Json)))
         .route("/auctions/{id}/events", get(events))
         .layer(DefaultBodyLimit::max(MAX_BODY_SIZE))
-        .with_state(site)
+        .layer(middleware::map_request(async |head, request: Request| localhost(head).await.map(|()| request)))
+        .merge(bridge.router())
 }
 
-async fn list(State(site): State<Site>) -> Result<Json<BTreeMap<Key, Status>>, Failure> {
-    let statuses = store::keys(&site.store, Auction::TAG, "").map(|key| async {
+async fn list(auctions: &Entities<Auction>, store: &SqliteStore) -> Result<BTreeMap<String, Status>, Failure> {
+    let statuses = store::keys(store, Auction::TAG, "").map(|key| async {
         let key = key?;
-        let status = site.auctions.get(&key).status().timeout(TIMEOUT).await?;
-        Ok((key, status))
+        let status = auctions.get(&key).status().timeout(TIMEOUT).await?;
+        Ok((key.to_string(), status))
     });
-    statuses.buffer_unordered(32).try_collect().await.map(Json)
+    statuses.buffer_unordered(32).try_collect().await
 }
 
-async fn open(State(site): State<Site>, Path(id): Path<Uuid>, Json(offer): Json<Offer>) -> Result<(), Failure> {
-    Ok(site.auctions.get(id).open(offer).timeout(TIMEOUT).await??)
-}
-
-async fn bid(State(site): State<Site>, Path(id): Path<Uuid>, Json(bid): Json<Bid>) -> Result<(), Failure> {
-    Ok(site.auctions.get(id).bid(bid).timeout(TIMEOUT).await??)
-}
-
-async fn bids(State(site): State<Site>, Path(id): Path<Uuid>) -> Result<Json<Vec<Bid>>, Failure> {
-    Ok(Json(site.auctions.get(id).bids().timeout(TIMEOUT).await?))
-}
-
-async fn events(State(site): State<Site>, Path(id): Path<Uuid>) -> impl IntoResponse {
-    let statuses = site.auctions.get(id).status().watch().take_until(site.stop);
-    let events = statuses.map(|status| Ok::<_, BoxError>(Event::default().json_data(status?)?));
-    Sse::new(events).keep_alive(KeepAlive::new())
-}
-
-#[derive(Debug, thiserror::Error)]
-enum Failure {
-    #[error(transparent)]
-    Refused(#[from] Refusal),
-    #[error(transparent)]
-    Call(#[from] CallError),
-    #[error(transparent)]
-    Store(#[from] StoreError),
-}
-
-impl IntoResponse for Failure {
-    fn into_response(self) -> Response {
-        let status = if let Self::Refused(_) = self { StatusCode::CONFLICT } else { StatusCode::SERVICE_UNAVAILABLE };
-        (status, self.to_string()).into_response()
-    }
+fn conflict(result: Result<(), Refusal>) -> impl IntoResponse {
+    result.map_err(|refusal| (StatusCode::CONFLICT, refusal.to_string()))
 }

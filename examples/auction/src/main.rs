@@ -9,7 +9,6 @@ mod stop;
 use std::net::Ipv4Addr;
 use std::path::PathBuf;
 use std::process::{ExitCode, Stdio};
-use std::time::Duration;
 
 use axum::BoxError;
 use distribute::{Cookie, Node};
@@ -67,22 +66,17 @@ async fn serve(name: &str, options: &Options) -> Result<(), BoxError> {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, options.port)).await;
     let listener = listener.map_err(|error| format!("cannot listen on port {}: {error}", options.port))?;
     let store = SqliteStore::open(options.data.join("auctions.db")).await?;
-    let mut builder = Node::builder(name).strict_names().cookie(Cookie::load_or_generate(options.data.join("cookie"))?);
+    let mut builder = Node::member(name, Cookie::load_or_generate(options.data.join("cookie"))?);
     if let Some(seed) = &options.join {
         builder = builder.join(seed);
     }
     let node = builder.start().await?;
     node.ready().await?;
-    let auctions = Entities::new(&node);
-    auctions.host(store.clone()).show_state().await?;
+    Entities::<auction::Auction>::new(&node).host(store.clone()).show_state().await?;
 
-    let stop =
-        futures_util::future::select(stop::signal()?.boxed(), stop::end_of_input().boxed()).map(drop).boxed().shared();
+    let stop = futures_util::future::select(stop::signal()?.boxed(), stop::end_of_input().boxed());
     println!("{} serves http://{}", node.name(), listener.local_addr()?);
-    let router = http::router(http::Site { auctions, store, stop: stop.clone() });
-    let server = tokio::spawn(axum::serve(listener, router).with_graceful_shutdown(stop.clone()).into_future());
-    stop.await;
-    let _ = tokio::time::timeout(Duration::from_secs(3), server).await; // a client may never complete its request
+    distribute_http::serve(listener, http::router(&node, store), stop).await;
     node.shutdown().await; // moves the auctions to the other hosts
     Ok(())
 }
