@@ -5,11 +5,11 @@
     examples/shops/check.py PROGRAM browser [PICTURE]   uses the page in headless Chromium; exits with 77 without `chromedriver`
 """
 
-import json, os, pathlib, shutil, signal, subprocess, sys, tempfile, time, urllib.error
+import json, os, pathlib, shutil, signal, subprocess, sys, tempfile, time, urllib.error, urllib.request
 
 sys.dont_write_bytecode = True
 sys.path.append(str(pathlib.Path(__file__).resolve().parent.parent / "common"))
-from web import GRACE_PERIOD, TIMEOUT, Browser, cleanup, request, send_half_a_request, start, start_driver, without_proxy
+from web import GRACE_PERIOD, TIMEOUT, Browser, cleanup, rejects_foreign_host, request, send_half_a_request, start, start_driver, without_proxy
 
 
 def await_update(url, condition):
@@ -35,7 +35,10 @@ def check_apart(program, data):
         process = start(program, "backend", *names, "--port", "0", "--data", data / name, *options)
         return process, *process.stdout.readline().split()[::2]
 
-    first, name, _, url = start_backend("a")
+    os.environ["WEBHOOK_TOKEN"] = "token"
+    worker = start(sys.executable, pathlib.Path(__file__).with_name("worker.py"), "0", data / "books.db")
+    webhook = worker.stdout.readline().split()[-1]
+    first, name, _, url = start_backend("a", "--webhook", webhook)
     (data / "b").mkdir()
     for cookie in (data / "a").glob("*.cookie"):
         shutil.copy(cookie, data / "b")
@@ -49,6 +52,13 @@ def check_apart(program, data):
     assert without_proxy.open(f"{url}/receipts/{receipt}", timeout=TIMEOUT).read().startswith(b"west/cork\n")
     assert start(program, "till", "--data", data / "till", "--join", gate).wait(TIMEOUT) == 1
     assert not (data / "b/shops.db").exists()
+    assert worker.stdout.readline().startswith("west/cork has sold")
+    assert status_of_failure("POST", webhook) == 401
+    assert rejects_foreign_host(f"{url}/receipts/{receipt}") and rejects_foreign_host(f"{url}/updates")
+    request("PUT", f"{url}/prices/Tea", 295)
+    await_update(url, lambda update: "prices" in update and update["prices"]["cents"]["Tea"] == 295)
+    line = urllib.request.Request(f"{url}/tills/west/cork", b'"a line"', {"content-type": "application/json"})
+    assert without_proxy.open(line, timeout=TIMEOUT).read().endswith(b"\na line")
     assert status_of_failure("GET", f"{url}/events/**/cork") == 400
     assert status_of_failure("DELETE", f"{url}/tills/west/kork") == 404
     await_update(url, lambda update: "west/kork" in update.get("withdrawn", {}))

@@ -8,6 +8,7 @@ use distribute::{Cookie, Node};
 use distribute_entities::store::Store;
 use distribute_entities::{Entities, Job, Queues, WatchEvent};
 use distribute_feeds::Change;
+use distribute_http::Failure;
 use tokio::task::JoinSet;
 
 use crate::Error;
@@ -112,10 +113,10 @@ async fn store_reading(node: &Node, shop: &str, reading: Reading) -> Result<(), 
 }
 
 /// Prints a line in a shop, from any backend. Returns the end of the paper.
-pub async fn print(node: &Node, shop: ShopId, line: String) -> Result<Vec<String>, Error> {
+pub async fn print(node: &Node, shop: ShopId, line: String) -> Result<Vec<String>, Failure> {
     match FleetClient::new(node, guest::group(&shop.till)).print(shop, line).await {
-        Err(CallError::NotSent(SendError::NotFound { .. })) => Err("The till is not connected.".into()),
-        result => Ok(result??),
+        Err(CallError::NotSent(SendError::NotFound { .. })) => Err(Failure::unavailable("The till is not connected.")),
+        result => result?.map_err(Failure::other),
     }
 }
 

@@ -16,7 +16,7 @@ pub(crate) async fn run(options: &Options) -> Result<(), Error> {
     let _lock = lock(&options.data)?;
     let signal = stop::signal()?;
     let mut children = Vec::new();
-    let mut backends = String::new();
+    let mut backends = options.webhook.as_ref().map(|url| format!("--webhook {url}")).unwrap_or_default();
     let mut gates = String::new();
     let mut pages = Vec::new();
     for (name, number) in ["a", "b", "c"].into_iter().zip(0..) {

@@ -16,8 +16,9 @@ use std::time::Duration;
 use distribute::guest::GuestCredential;
 use distribute::node::NodeBuilder;
 use distribute::{Cookie, Node};
-use distribute_entities::{RemoteStore, SqliteStore};
-use shops::protocol::{Item, ShopId};
+use distribute_entities::{Queues, RemoteStore, SqliteStore};
+use distribute_http::{serve, webhook};
+use shops::protocol::{Item, SALES, ShopId};
 use shops::till::RegisterClient;
 use shops::{Error, backend, explain, till};
 use tokio::net::TcpListener;
@@ -72,7 +73,7 @@ async fn run_backend(BackendOptions { name, gate, store }: &BackendOptions, opti
     let listener = listener.map_err(|error| format!("cannot listen on port {}: {error}", options.port))?;
     // A later backend needs copies of the first one's cookies.
     let cookie = if options.join.is_empty() { Cookie::load_or_generate } else { Cookie::load };
-    let node = start_node(Node::builder(name).cookie(cookie(options.data.join("cluster.cookie"))?), options).await?;
+    let node = start_node(Node::member(name, cookie(options.data.join("cluster.cookie"))?), options).await?;
     let gate = node.gate(gate, cookie(options.data.join(GUEST_COOKIE))?).inspection().closed().start().await?;
     if !options.join.is_empty() && !options.is_child {
         eprintln!("joining {}", options.join.join(", "));
@@ -85,10 +86,17 @@ async fn run_backend(BackendOptions { name, gate, store }: &BackendOptions, opti
             backend::start(gate.clone(), store).await?
         }
     };
+    if let Some(url) = &options.webhook {
+        let token = std::env::var("WEBHOOK_TOKEN").map_err(|_| "--webhook needs the variable WEBHOOK_TOKEN")?;
+        let worker = Queues::new(&node).consumer(SALES, "books").attempts(None).run(webhook(url, &token)?);
+        tasks.spawn(async { Ok(worker.await?) });
+    }
     let started = format!("{} with {} serves http://{}", node.name(), gate.node().name(), listener.local_addr()?);
-    let server = axum::serve(listener, http::router(node.clone()));
-    tasks.spawn(async { Ok(server.await?) });
-    run_until_stop(node, tasks, &started, options).await
+    let mut result = Ok(());
+    let stop = async { result = wait_for_stop(&mut tasks, &started, options).await };
+    serve(listener, http::router(node.clone()), stop).await;
+    node.shutdown().await;
+    result
 }
 
 async fn run_till(options: &Options) -> Result<(), Error> {
@@ -99,7 +107,9 @@ async fn run_till(options: &Options) -> Result<(), Error> {
     let mut till = till::start(&node, store, options.data.join("prices.json"), credential.issued()).await?;
     till.tasks.spawn(simulate_customers(till.register));
     let started = format!("{} sells", ShopId { till: node.name().clone() });
-    run_until_stop(node, till.tasks, &started, options).await
+    let result = wait_for_stop(&mut till.tasks, &started, options).await;
+    node.shutdown().await;
+    result
 }
 
 async fn simulate_customers(register: RegisterClient) -> Result<(), Error> {
@@ -118,19 +128,12 @@ async fn start_node(builder: NodeBuilder, options: &Options) -> Result<Node, Err
     Ok(options.join.iter().fold(builder, NodeBuilder::join).strict_names().start().await?)
 }
 
-async fn run_until_stop(
-    node: Node,
-    mut tasks: JoinSet<Result<(), Error>>,
-    started: &str,
-    options: &Options,
-) -> Result<(), Error> {
+async fn wait_for_stop(tasks: &mut JoinSet<Result<(), Error>>, started: &str, options: &Options) -> Result<(), Error> {
     let signal = stop::signal()?;
     println!("{started}");
-    let result = tokio::select! {
+    tokio::select! {
         () = signal => Ok(()),
         () = stop::end_of_input(), if options.is_child => Ok(()),
         Some(result) = tasks.join_next() => result?,
-    };
-    node.shutdown().await;
-    result
+    }
 }

@@ -17,6 +17,7 @@ options:
   --port PORT       first port for HTTP on 127.0.0.1, or 0 for any; default 8091
   --join ADDRESS    another backend, or for a till a gate; can be repeated
   --store NAME      the backend with the SQLite file, if that is on another machine
+  --webhook URL     backends also post each sale there, with the token in WEBHOOK_TOKEN
   --child           also stops at the end of its input";
 
 pub(crate) struct Options {
@@ -24,6 +25,7 @@ pub(crate) struct Options {
     pub(crate) data: PathBuf,
     pub(crate) port: u16,
     pub(crate) join: Vec<String>,
+    pub(crate) webhook: Option<String>,
     pub(crate) is_child: bool,
 }
 
@@ -50,6 +52,7 @@ impl Options {
         let data = arguments.opt_value_from_str("--data")?.unwrap_or_else(|| "shops-data".into());
         let port = arguments.opt_value_from_str("--port")?.unwrap_or(8091);
         let join: Vec<String> = arguments.values_from_str("--join")?;
+        let webhook = arguments.opt_value_from_str("--webhook")?;
         let is_child = arguments.contains("--child");
         let role = match arguments.subcommand()?.as_deref() {
             None => Role::All,
@@ -65,7 +68,7 @@ impl Options {
         };
         match arguments.finish().first() {
             Some(unknown) => Err(format!("unknown argument {unknown:?}\n{HELP}").into()),
-            None => Ok(Some(Self { role, data, port, join, is_child })),
+            None => Ok(Some(Self { role, data, port, join, webhook, is_child })),
         }
     }
 }

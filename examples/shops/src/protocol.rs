@@ -26,7 +26,7 @@ pub trait Counter {
     async fn print(&self, line: String) -> Result<Vec<String>, String>;
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, schemars::JsonSchema)]
 pub enum Item {
     Bread,
     Coffee,
