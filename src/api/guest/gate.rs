@@ -70,8 +70,11 @@ impl Gate {
     }
 
     /// Reports that the source of [`set_revocations`](Self::set_revocations) cannot be read. The gate keeps its last list, and is
-    /// `Degraded` until the next one. `distribute doctor` shows the cause.
+    /// `Degraded` until the next one. `distribute doctor` shows the cause. It is ignored during a shutdown, which ends each watch.
     pub fn set_revocations_error(&self, cause: impl Display) {
+        if self.member().shared().is_stopping() {
+            return;
+        }
         let error = format!("the gate is cut off from its list: {cause}");
         lock(&self.state().list_faults).set_error(ListSource::Application, Some(error));
     }

@@ -59,6 +59,17 @@ async fn older_file_and_unreachable_source_are_reported_separately() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn source_that_ends_with_the_member_is_no_error() {
+    let (log, _guard) = Log::capture(tracing::Level::ERROR);
+    let site = Site::start(1, 1).await;
+    let gate = &site.gates[0];
+    gate.set_revocations_error("no host");
+    gate.member().shutdown().await;
+    gate.set_revocations_error("shutdown");
+    assert_eq!(log.lines().len(), 1, "{}", log.text());
+}
+
+#[tokio::test(start_paused = true)]
 async fn gate_that_is_cut_off_keeps_its_list_until_the_next_one() {
     let site = Site::start(1, 1).await;
     let gate = &site.gates[0];
