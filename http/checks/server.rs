@@ -137,6 +137,8 @@ async fn main() -> Result<(), BoxError> {
     let data = Path::new(data);
 
     let builder = Node::member("server@127.0.0.1:0", Cookie::load_or_generate(data.join("cookie"))?);
+    // Each subscription can leave a tombstone. With this limit, their table is full after the warm-up of the check `memory`.
+    let builder = builder.configure(|config| config.registry.max_tombstones = 64);
     let node: &Node = Box::leak(Box::new(values("join=").fold(builder, NodeBuilder::join).start().await?));
     node.ready().await?;
     if options.iter().any(|option| option == "host") {
