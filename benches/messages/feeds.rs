@@ -24,13 +24,13 @@ const KEYS: u64 = 100_000;
 const BURST: u64 = 300_000;
 const PACED: u64 = 150;
 
-struct Team {
+struct FeedFanout {
     /// They end first, because the end of the publisher would be a gap.
     subscribers: Vec<Process>,
     publisher: Process,
 }
 
-impl Team {
+impl FeedFanout {
     fn start(server: Option<&nats::Server>, subscribers: usize) -> Self {
         let program = std::env::current_exe().unwrap();
         let mut setup =
@@ -67,25 +67,27 @@ impl Team {
 pub(crate) fn run(server: &nats::Server, rounds: usize) {
     println!("| figure | feed | NATS | ratio (quartiles) |\n|---|---:|---:|---:|");
     for nodes in [1, 10] {
-        let mut teams = [None, Some(server)].map(|server| Team::start(server, nodes));
-        teams.iter_mut().for_each(|team| team.subscribe(1));
-        let rate = |team: &mut Team| team.publish(BURST / nodes as u64, 100, 1)[0];
-        compare(&format!("values per second, to {nodes}"), &mut teams, rounds, rate);
-        compare(&format!("latency in µs, to {nodes}"), &mut teams, rounds, |team| team.publish(PACED, 100, 1)[1]);
+        let mut fanouts = [None, Some(server)].map(|server| FeedFanout::start(server, nodes));
+        fanouts.iter_mut().for_each(|fanout| fanout.subscribe(1));
+        let rate = |fanout: &mut FeedFanout| fanout.publish(BURST / nodes as u64, 100, 1)[0];
+        compare(&format!("values per second, to {nodes}"), &mut fanouts, rounds, rate);
+        compare(&format!("latency in µs, to {nodes}"), &mut fanouts, rounds, |fanout| {
+            fanout.publish(PACED, 100, 1)[1]
+        });
     }
-    let mut teams = [None, Some(server)].map(|server| Team::start(server, 1));
-    teams.iter_mut().for_each(|team| team.publisher.ask(&Request::Fill { keys: KEYS }));
-    compare("first read, values per second", &mut teams, rounds, |team| {
-        KEYS as f64 / team.subscribers[0].ask::<Duration>(&Request::FirstRead { keys: KEYS }).as_secs_f64()
+    let mut fanouts = [None, Some(server)].map(|server| FeedFanout::start(server, 1));
+    fanouts.iter_mut().for_each(|fanout| fanout.publisher.ask(&Request::Fill { keys: KEYS }));
+    compare("first read, values per second", &mut fanouts, rounds, |fanout| {
+        KEYS as f64 / fanout.subscribers[0].ask::<Duration>(&Request::FirstRead { keys: KEYS }).as_secs_f64()
     });
-    drop(teams);
+    drop(fanouts);
     measure_growth(rounds);
 }
 
-fn compare(name: &str, teams: &mut [Team; 2], rounds: usize, measure: impl Fn(&mut Team) -> f64) {
+fn compare(name: &str, fanouts: &mut [FeedFanout; 2], rounds: usize, measure: impl Fn(&mut FeedFanout) -> f64) {
     // The first round warms up.
-    take_turns(teams, 1, &measure);
-    let samples = take_turns(teams, rounds, &measure);
+    take_turns(fanouts, 1, &measure);
+    let samples = take_turns(fanouts, rounds, &measure);
     let [ours, nats] = [0, 1].map(|at| quartiles(samples[at].iter().copied())[1]);
     let ratio = ratios::format(quartiles(samples[0].iter().zip(&samples[1]).map(|(ours, nats)| ours / nats)));
     println!("| {name} | {ours:.0} | {nats:.0} | {ratio} |");
@@ -97,20 +99,20 @@ fn measure_growth(rounds: usize) {
         "\n| keys | patterns | bytes per key | bytes per pattern | CPU time per value, ns |\n|---:|---:|---:|---:|---:|"
     );
     let mut cases = [(10_000, 1000), (100_000, 1000), (10_000, 10_000), (100_000, 10_000)].map(|(keys, patterns)| {
-        let mut team = Team::start(None, 1);
-        let empty = team.usage().1;
-        team.subscribe(patterns);
-        let with_patterns = team.usage().1;
-        team.publisher.ask::<()>(&Request::Fill { keys });
-        let per_key = (team.usage().1 - with_patterns) * 1024.0 / keys as f64;
+        let mut fanout = FeedFanout::start(None, 1);
+        let empty = fanout.usage().1;
+        fanout.subscribe(patterns);
+        let with_patterns = fanout.usage().1;
+        fanout.publisher.ask::<()>(&Request::Fill { keys });
+        let per_key = (fanout.usage().1 - with_patterns) * 1024.0 / keys as f64;
         let per_pattern = (with_patterns - empty) * 1024.0 / patterns as f64;
-        (team, keys, patterns, format!("{per_key:.0} | {per_pattern:.0}"), Vec::new())
+        (fanout, keys, patterns, format!("{per_key:.0} | {per_pattern:.0}"), Vec::new())
     });
     for _ in 0..=rounds {
-        for (team, keys, patterns, _, times) in &mut cases {
-            let before = team.usage().0;
-            team.publish(KEYS, *keys, *patterns);
-            times.push((team.usage().0 - before).as_secs_f64() * 1e9 / KEYS as f64);
+        for (fanout, keys, patterns, _, times) in &mut cases {
+            let before = fanout.usage().0;
+            fanout.publish(KEYS, *keys, *patterns);
+            times.push((fanout.usage().0 - before).as_secs_f64() * 1e9 / KEYS as f64);
         }
     }
     for (_, keys, patterns, memory, times) in cases {

@@ -21,7 +21,7 @@ mod limits;
 mod load;
 mod nats;
 mod ours;
-mod team;
+mod process;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -33,7 +33,7 @@ use measure::rounds::take_turns;
 use measure::{child, counts, hosts, machine, ratios};
 
 use crate::load::{Pattern, Workload};
-use crate::team::{Sample, Team};
+use crate::process::{MessagePipeline, Sample};
 
 const MTU: u16 = 1500;
 
@@ -77,7 +77,7 @@ fn main() -> ExitCode {
         match has(limits::CHECK) {
             true => limits::run_child(),
             false if has(feeds::FEEDS) => feeds::run_child(),
-            false => team::run_child(),
+            false => process::run_child(),
         }
         return ExitCode::SUCCESS;
     }
@@ -117,15 +117,15 @@ fn main() -> ExitCode {
         return ExitCode::SUCCESS;
     }
     let own = std::env::current_exe().unwrap();
-    let mut teams = [Team::start(None, &own), Team::start(Some(&server), &own)];
+    let mut pipelines = [MessagePipeline::start(None, &own), MessagePipeline::start(Some(&server), &own)];
     println!("{HEADER}");
     let mut chart: Vec<Bars> = Vec::new();
     for workload in workloads {
-        let samples = measure(&mut teams, workload, options.rounds);
+        let samples = measure(&mut pipelines, workload, options.rounds);
         let ratios = print_row(workload, &samples[0], &samples[1]);
         if let Pattern::GroupCall { callers } = workload.pattern {
             let service = Workload { pattern: Pattern::Service { callers }, ..workload };
-            compare_with_service(&mut teams[0], [workload, service], options.rounds);
+            compare_with_service(&mut pipelines[0], [workload, service], options.rounds);
         }
         let (label, variant) = workload.names();
         match chart.last_mut() {
@@ -141,41 +141,41 @@ fn main() -> ExitCode {
 }
 
 /// Prepares a workload, and returns its number of messages in a round.
-fn warm_up(team: &mut Team, workload: Workload) -> u64 {
-    team.prepare(workload);
+fn warm_up(pipeline: &mut MessagePipeline, workload: Workload) -> u64 {
+    pipeline.prepare(workload);
     let mut count = 256;
     for _ in 0..WARM_UP_ROUNDS {
-        count = (count as f64 * ROUND_TIME / team.run(workload, count).seconds).ceil() as u64;
+        count = (count as f64 * ROUND_TIME / pipeline.run(workload, count).seconds).ceil() as u64;
     }
     count
 }
 
 fn count(name: &str, server: Option<&nats::Server>, workload: Workload) {
     let own = std::env::current_exe().unwrap();
-    let mut team = Team::start(server, &own);
-    let messages = warm_up(&mut team, workload);
-    let mut processes = team.processes();
+    let mut pipeline = MessagePipeline::start(server, &own);
+    let messages = warm_up(&mut pipeline, workload);
+    let mut processes = pipeline.processes();
     processes.extend(server.map(nats::Server::id));
-    let counts = Counts::of(&processes, || team.run(workload, messages).delivered as f64);
-    drop(team);
+    let counts = Counts::of(&processes, || pipeline.run(workload, messages).delivered as f64);
+    drop(pipeline);
     let callgrind = Callgrind::new(&own);
-    let mut team = Team::start(server, &callgrind.program());
-    warm_up(&mut team, workload);
+    let mut pipeline = MessagePipeline::start(server, &callgrind.program());
+    warm_up(&mut pipeline, workload);
     let instructions =
-        callgrind.count(&team.processes(), || team.run(workload, messages.div_ceil(10)).delivered as f64);
+        callgrind.count(&pipeline.processes(), || pipeline.run(workload, messages.div_ceil(10)).delivered as f64);
     counts.print(&workload.to_string(), name, instructions);
 }
 
-/// Returns the rounds of each team.
-fn measure(teams: &mut [Team; 2], workload: Workload, rounds: usize) -> Vec<Vec<Sample>> {
-    let mut loads = teams.each_mut().map(|team| (warm_up(team, workload), team));
-    take_turns(&mut loads, rounds, |(count, team)| team.run(workload, *count))
+/// Returns the rounds of each pipeline.
+fn measure(pipelines: &mut [MessagePipeline; 2], workload: Workload, rounds: usize) -> Vec<Vec<Sample>> {
+    let mut loads = pipelines.each_mut().map(|pipeline| (warm_up(pipeline, workload), pipeline));
+    take_turns(&mut loads, rounds, |(count, pipeline)| pipeline.run(workload, *count))
 }
 
 /// Lets calls to mailboxes and calls to services take turns.
-fn compare_with_service(team: &mut Team, workloads: [Workload; 2], rounds: usize) {
-    let loads = workloads.map(|workload| (workload, warm_up(team, workload)));
-    let rates = (0..rounds).map(|_| loads.map(|(workload, count)| team.run(workload, count).rate()));
+fn compare_with_service(pipeline: &mut MessagePipeline, workloads: [Workload; 2], rounds: usize) {
+    let loads = workloads.map(|workload| (workload, warm_up(pipeline, workload)));
+    let rates = (0..rounds).map(|_| loads.map(|(workload, count)| pipeline.run(workload, count).rate()));
     let ratio = ratios::format(quartiles(rates.map(|[mailbox, service]| mailbox / service)));
     println!("| the same, as a ratio to a service | | | {ratio} | |");
 }

@@ -29,7 +29,7 @@ use measure::rounds::take_turns;
 use measure::{child, counts, hosts, machine};
 
 use crate::load::{Content, Workload};
-use crate::process::{Entrant, Library, Team};
+use crate::process::{Entrant, Library, ReplicatedService};
 use crate::report::Row;
 
 const MTU: u16 = 1500;
@@ -112,25 +112,27 @@ fn entrants(options: &Options, workload: Workload) -> Vec<Entrant> {
 fn count(options: &Options, workload: Workload) {
     for Entrant { library, name, program } in entrants(options, workload) {
         let warm_up = |program: &Path| {
-            let mut team = Team::start(library, program);
-            team.run(workload);
-            team
+            let mut service = ReplicatedService::start(library, program);
+            service.run(workload);
+            service
         };
-        let mut team = warm_up(&program);
-        let counts = Counts::of(&team.processes(), || (0..options.rounds).map(|_| team.run(workload).calls).sum());
+        let mut service = warm_up(&program);
+        let counts =
+            Counts::of(&service.processes(), || (0..options.rounds).map(|_| service.run(workload).calls).sum());
         let callgrind = Callgrind::new(&program);
-        let mut team = warm_up(&callgrind.program());
-        let instructions = callgrind.count(&team.processes(), || team.run(workload).calls);
+        let mut service = warm_up(&callgrind.program());
+        let instructions = callgrind.count(&service.processes(), || service.run(workload).calls);
         counts.print(&workload.to_string(), &name, instructions);
     }
 }
 
 fn measure(options: &Options, workload: Workload) -> Row {
     let entrants = entrants(options, workload);
-    let mut teams: Vec<_> = entrants.iter().map(|entrant| Team::start(entrant.library, &entrant.program)).collect();
+    let mut services: Vec<_> =
+        entrants.iter().map(|entrant| ReplicatedService::start(entrant.library, &entrant.program)).collect();
     // The first round warms up.
-    take_turns(&mut teams, 1, |team| team.run(workload));
-    let samples = take_turns(&mut teams, options.rounds, |team| team.run(workload));
+    take_turns(&mut services, 1, |service| service.run(workload));
+    let samples = take_turns(&mut services, options.rounds, |service| service.run(workload));
     let series = entrants.into_iter().map(|entrant| entrant.name).zip(samples).collect();
     Row { workload, series, builds: options.builds.len() }
 }

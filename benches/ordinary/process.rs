@@ -58,12 +58,12 @@ pub(crate) struct Entrant {
     pub(crate) program: PathBuf,
 }
 
-pub(crate) struct Team {
+pub(crate) struct ReplicatedService {
     caller: Process,
     replicas: [Process; REPLICAS],
 }
 
-impl Team {
+impl ReplicatedService {
     pub(crate) fn start(library: Library, program: &Path) -> Self {
         let cookie = Cookie::generate().reveal();
         let mut setup = Setup { library, identity: Identity::generate(), cookie, replicas: Vec::new() };

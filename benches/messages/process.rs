@@ -40,12 +40,12 @@ impl Sample {
     }
 }
 
-pub(crate) struct Team {
+pub(crate) struct MessagePipeline {
     sender: Process,
     receivers: [Process; RECEIVERS],
 }
 
-impl Team {
+impl MessagePipeline {
     pub(crate) fn start(server: Option<&nats::Server>, program: &Path) -> Self {
         let nats = server.map(|server| server.access.clone());
         let mut setup = Setup { nats, cookie: Cookie::generate().reveal(), seeds: Vec::new() };
