@@ -6,10 +6,11 @@ pub mod callgrind;
 pub mod child;
 pub mod counts;
 pub mod emulator;
-pub mod figures;
 pub mod hosts;
 pub mod machine;
 pub mod nats_server;
 pub mod ratios;
 pub mod raw;
 pub mod rounds;
+
+pub use kit::figures;

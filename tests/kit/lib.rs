@@ -7,6 +7,7 @@
 
 pub mod busy;
 pub mod ca;
+pub mod figures;
 pub mod firewall;
 pub mod gates;
 pub mod log;

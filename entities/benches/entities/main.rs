@@ -6,9 +6,6 @@
 //!
 //! The caller and the host are nodes on loopback, each with a thread of its own.
 
-// As a dev-dependency, the library of the benchmarks would be built for all tests of this package.
-#[path = "../../../benches/measure/figures.rs"]
-pub mod measure;
 mod scans;
 mod timers;
 mod watches;
@@ -20,12 +17,11 @@ use std::time::{Duration, Instant};
 use distribute::{Bytes, Cookie, Message, Method, Node};
 use distribute_entities::store::{Change, Row, Store, Write};
 use distribute_entities::{Entities, Key, MemoryStore, PostgresStore, SqliteStore, StoreError, entity};
+use kit::figures::{median, resident_kib};
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 use tokio_postgres::NoTls;
-
-use crate::measure::{median, resident_kib};
 
 const ROUNDS: usize = 5;
 const ROUND_TIME: Duration = Duration::from_secs(1);

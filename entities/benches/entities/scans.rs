@@ -5,8 +5,8 @@ use std::time::{Duration, Instant, SystemTime};
 
 use distribute::{Cookie, Message, Node};
 use distribute_entities::{Entities, SqliteStore, store};
+use kit::figures::resident_kib;
 
-use crate::measure::resident_kib;
 use crate::timers::{Alarm, set_all};
 
 /// Names the file for a measurement, which has a process of its own because the allocator keeps freed memory.

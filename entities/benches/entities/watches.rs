@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use distribute::{Method, Node};
 use distribute_entities::{Entities, MemoryStore};
+use kit::figures::median;
 use tokio::task::JoinSet;
 
-use crate::measure::median;
 use crate::{Counter, Pair, ROUNDS};
 
 const CHANGES: u64 = 40;

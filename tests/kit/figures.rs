@@ -1,4 +1,4 @@
-//! Percentiles and memory. The benchmark of entities includes this file, so it uses only `std`.
+//! Percentiles and memory. They are here, so that the tests of entities need not build the library of the benchmarks.
 
 /// Returns the value that follows this percentage of the sorted values.
 pub fn percentile(mut values: Vec<f64>, percent: usize) -> f64 {
