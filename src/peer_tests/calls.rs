@@ -340,7 +340,7 @@ async fn cancel_that_overtakes_large_request_still_applies() {
     let _five = joined.open(&[LARGE, &call(5, "double", 1000)].concat()).await;
     sleep(Duration::from_millis(100)).await;
     assert_eq!(world.attacker_calls.load(Ordering::Relaxed), 0);
-    let many: Vec<u8> = (1000..2100).flat_map(cancel).collect();
+    let many: Vec<u8> = (1000..2100).flat_map(|block| cancel(64 * block)).collect();
     calls.write(&many).await.unwrap();
     sleep(Duration::from_millis(100)).await;
     let _seven = joined.open(&[LARGE, &call(7, "double", 1000)].concat()).await;

@@ -12,7 +12,7 @@
 //!
 //! A limit never falls. An idle sender returns credit by counting it as sent, so that no limit in flight becomes wrong.
 
-use std::collections::{BTreeMap, HashSet, VecDeque};
+use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::time::{Duration, Instant};
 
 /// Cost of an item in addition to its body, in bytes: about the size of its queue entry. It bounds the number of small
@@ -449,38 +449,48 @@ impl WindowTuner {
     }
 }
 
-/// Ids of calls that were cancelled before they arrived. The oldest ids are forgotten.
+/// Ids of calls that were cancelled before they arrived. A peer numbers its calls in sequence, so the ids are kept in blocks
+/// of 64. The oldest block is forgotten.
 #[derive(Debug)]
 pub(crate) struct EarlyCancels {
-    max: usize,
-    ids: HashSet<u64>,
+    max_blocks: usize,
+    /// One bit for each id, by the number of the block.
+    blocks: HashMap<u64, u64>,
     order: VecDeque<u64>,
 }
 
 impl EarlyCancels {
-    pub(crate) fn new(max: usize) -> Self {
-        Self { max, ids: HashSet::new(), order: VecDeque::new() }
+    pub(crate) fn new(max_blocks: usize) -> Self {
+        Self { max_blocks, blocks: HashMap::new(), order: VecDeque::new() }
+    }
+
+    /// Returns the block of an id, and its bit.
+    fn locate(id: u64) -> (u64, u64) {
+        (id / 64, 1 << (id % 64))
     }
 
     pub(crate) fn remember(&mut self, id: u64) {
-        if !self.ids.insert(id) {
+        let (block, bit) = Self::locate(id);
+        if let Some(bits) = self.blocks.get_mut(&block) {
+            *bits |= bit;
             return;
         }
-        self.order.push_back(id);
-        if self.order.len() > self.max
+        if self.order.len() == self.max_blocks
             && let Some(oldest) = self.order.pop_front()
         {
-            self.ids.remove(&oldest);
+            self.blocks.remove(&oldest);
         }
+        self.blocks.insert(block, bit);
+        self.order.push_back(block);
     }
 
     /// Returns whether this id was cancelled, and forgets it.
     pub(crate) fn take(&mut self, id: u64) -> bool {
-        if self.ids.is_empty() || !self.ids.remove(&id) {
-            return false;
-        }
-        self.order.retain(|other| *other != id);
-        true
+        let (block, bit) = Self::locate(id);
+        let Some(bits) = self.blocks.get_mut(&block) else { return false };
+        let was_cancelled = *bits & bit != 0;
+        *bits &= !bit;
+        was_cancelled
     }
 }
 
@@ -605,11 +615,11 @@ mod tests {
     #[test]
     fn oldest_early_cancel_is_dropped_at_limit() {
         let mut cancelled = EarlyCancels::new(2);
-        for id in [1, 2, 2, 3] {
+        for id in [63, 64, 64, 127, 128] {
             cancelled.remember(id);
         }
-        assert_eq!([1, 2, 3, 3].map(|id| cancelled.take(id)), [false, true, true, false]);
-        assert!(cancelled.order.is_empty() && cancelled.ids.is_empty());
+        assert_eq!([63, 64, 65, 127, 128, 128].map(|id| cancelled.take(id)), [false, true, false, true, true, false]);
+        assert_eq!([cancelled.order.len(), cancelled.blocks.len()], [2, 2]);
     }
 
     proptest! {

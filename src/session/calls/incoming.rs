@@ -8,8 +8,9 @@ use super::items::{CallEnd, CalleeItems};
 use crate::proto::streams::EarlyCancels;
 use crate::session::handlers::CallState;
 
-/// Number of cancels of unknown calls that are remembered, because a cancel may overtake a large request.
-const CANCELS_REMEMBERED: usize = 1024;
+/// Number of blocks of [`EarlyCancels`], because a cancel may overtake a request on another stream. They cover 65,536
+/// consecutive calls, which is four times the default `rpc.max_pending_calls`.
+const CANCEL_BLOCKS: usize = 1024;
 
 #[derive(Debug)]
 pub(super) struct IncomingCalls {
@@ -21,7 +22,7 @@ pub(super) struct IncomingCalls {
 
 impl IncomingCalls {
     pub(super) fn new() -> Self {
-        Self { last: 0, running: BTreeMap::new(), cancelled: EarlyCancels::new(CANCELS_REMEMBERED), has_ended: false }
+        Self { last: 0, running: BTreeMap::new(), cancelled: EarlyCancels::new(CANCEL_BLOCKS), has_ended: false }
     }
 
     /// Adds a call, unless the session has ended, the id is in use, or the call was cancelled before it arrived.
@@ -103,6 +104,17 @@ mod tests {
         assert!(calls.cancel(1).is_none());
         assert!(start(&mut calls, 1).is_none());
         assert!(start(&mut calls, 2).is_some());
+    }
+
+    #[test]
+    fn burst_of_65536_cancels_is_remembered() {
+        for (count, is_remembered) in [(65_536, true), (65_537, false)] {
+            let mut calls = IncomingCalls::new();
+            for id in 0..count {
+                calls.cancel(id);
+            }
+            assert_eq!(start(&mut calls, 0).is_none(), is_remembered);
+        }
     }
 
     #[test]
