@@ -87,7 +87,7 @@ pub(super) fn receive_call(
         CallHeader::TypeMismatch { id, call_schema } => end(id, 0, CallEnd::TypeMismatch(schemas.read(call_schema)?))?,
         CallHeader::Explained { id, items, explanation } => end(id, items, CallEnd::Explained(explanation))?,
         CallHeader::Cancel { id } => {
-            calls.on_cancel(id);
+            calls.on_cancel(id, &shared.methods.load);
             true
         }
         CallHeader::MaxStreamData { id, limit } => notify(Direction::Response, id, Notice::Limit(limit))?,

@@ -16,6 +16,7 @@ mod call_faults;
 #[cfg(feature = "slow")]
 mod call_outcomes;
 mod calls;
+mod cancels;
 #[cfg(feature = "slow")]
 mod churn;
 mod cut_pairs;

@@ -8,7 +8,7 @@ use super::incoming::ServedId;
 use super::items::{CallEnd, CalleeItems};
 use super::outgoing::RequestError;
 use super::{Calls, Delivery, EncodedValue, Written};
-use crate::session::handlers::CallState;
+use crate::session::handlers::{CallState, HandlerLimits};
 use crate::session::schemas::{TypeInfo, Usage};
 use crate::util::sync::lock;
 use crate::wire::{CallHeader, CallStatus, Capability, Cause, CloseCode, Explanation};
@@ -93,10 +93,11 @@ impl Calls<'_> {
     }
 
     /// Stops the handler of a call that the peer has cancelled.
-    pub(crate) fn on_cancel(self, id: u64) {
+    pub(crate) fn on_cancel(self, id: u64, node_limits: &HandlerLimits) {
         let running = lock(&self.state.incoming).cancel(id);
         if let Some(running) = running {
             self.state.closed(1);
+            running.call.vacate(node_limits, Some(self.handlers()));
             running.stop(CallEnd::Status(CallStatus::Cancelled));
         }
     }

@@ -11,9 +11,10 @@ use tokio::sync::oneshot;
 use super::buffer::{Reservation, Size};
 use super::items::{CallEnd, CallKind, CallerItems};
 use super::outgoing::{CallOutcome, CompletedCall, PendingCall, RequestError};
-use super::{Calls, Delivery, OutgoingRequest, Written};
+use super::{Calls, Delivery, OutgoingRequest, Written, put_frame};
 use crate::session::Session;
 use crate::session::handlers::Class;
+use crate::session::lane::Lane;
 use crate::session::schemas::Usage;
 use crate::util::sync::lock;
 use crate::wire::{CallHeader, Capability, CloseCode, RequestOptions, ResponseMode};
@@ -156,9 +157,25 @@ impl Calls<'_> {
         match (small, &large) {
             (Some((size, cost)), _) => self.state.buffers.release(size, cost),
             (None, Some(frame)) => self.state.buffers.release(Size::Large, frame.cost),
-            (None, None) => self.push_header(id, &CallHeader::Cancel { id }),
+            (None, None) => self.push_cancel(id),
         }
         small.is_some() || large.is_some()
+    }
+
+    /// Queues a cancel on each lane with requests, because the next one may need the place of this call at the callee.
+    fn push_cancel(self, id: u64) {
+        let cancel = CallHeader::Cancel { id };
+        self.push_header(id, &cancel);
+        let _ = self.session.with_call_queue(None, |queue, connection| {
+            for lane in queue.lanes_for_copies(id) {
+                let announce = || {
+                    let Some(connection) = connection else { return false };
+                    connection.signal(Lane::Calls(lane));
+                    true
+                };
+                queue.push(lane, 0, None, |_, out| put_frame(&cancel, &[], out), announce);
+            }
+        });
     }
 
     /// Handles the response of a call, or its end after `items` streamed responses. A unary call is added to

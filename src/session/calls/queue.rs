@@ -14,6 +14,9 @@ use crate::wire::{CallHeader, ResponseMode};
 /// Capacity that the list of requests keeps after a burst.
 const REQUESTS_KEPT: usize = 1024;
 
+/// Size of the unwritten frames without a body from which a lane gets no copies of cancels, in bytes.
+const MAX_COPIES_SIZE: usize = 128 * 1024;
+
 #[derive(Debug)]
 pub(crate) struct CallQueue {
     pub(crate) schemas: SentSchemas,
@@ -40,6 +43,8 @@ struct SmallFrames {
     withdrawn: usize,
     /// Whether the writer has been notified of the frames.
     is_announced: bool,
+    has_had_requests: bool,
+    /// Strictest order since [`CallQueue::take_undeclared`]. A cast from before the first loss may still be on its way.
     order: Order,
 }
 
@@ -132,6 +137,13 @@ impl CallQueue {
         if size == Size::Medium { last } else { (key % last as u64) as usize }
     }
 
+    /// Returns the other lanes on which a request could overtake the cancel of a call.
+    pub(super) fn lanes_for_copies(&self, id: u64) -> Vec<usize> {
+        let own = self.lane_of(id, Size::Short);
+        let needs_copy = |frames: &SmallFrames| frames.has_had_requests && frames.unmetered < MAX_COPIES_SIZE;
+        (0..self.lanes.len()).filter(|lane| *lane != own && needs_copy(&self.lanes[*lane])).collect()
+    }
+
     /// Queues the small frame that `put` writes. `request` is the id of its call if it is a request.
     ///
     /// `announce` is called until the writer of the lane knows about its frames, and returns whether it does.
@@ -146,12 +158,11 @@ impl CallQueue {
         let frames = &mut self.lanes[lane];
         let start = frames.bytes.len();
         let order = put(&mut self.schemas, &mut frames.bytes);
-        if start == 0 || order > frames.order {
-            frames.order = order;
-        }
+        frames.order = frames.order.max(order);
         frames.cost += cost;
         frames.unmetered += if cost == 0 { frames.bytes.len() - start } else { 0 };
         if let Some(id) = request {
+            frames.has_had_requests = true;
             // Ids are assigned under another lock, so a request may follow a few later ones.
             let at = frames.requests.iter().rposition(|earlier| earlier.id < id).map_or(0, |at| at + 1);
             frames.requests.insert(at, Request { id, at: start..frames.bytes.len(), cost: Some(cost) });
@@ -217,7 +228,8 @@ impl CallQueue {
     pub(crate) fn take_undeclared(&mut self, lane: usize, bytes: &mut Vec<u8>) -> Option<Undeclared> {
         let mut all = usize::MAX;
         let cost = self.take(lane, &mut all, bytes)?;
-        Some(Undeclared { cost, order: self.lanes[lane].order, declarations: self.schemas.size })
+        let order = std::mem::take(&mut self.lanes[lane].order);
+        Some(Undeclared { cost, order, declarations: self.schemas.size })
     }
 
     /// Returns the key of the first large frame that is in none of these classes.
@@ -268,6 +280,34 @@ mod tests {
             Order::Kept
         };
         queue.push(0, 1, is_request.then_some(id), put, || true);
+    }
+
+    #[test]
+    fn cancel_is_copied_to_lanes_with_requests_below_128_kib() {
+        let mut queue = CallQueue::new(2, SentSchemas::new(true, false));
+        push(&mut queue, 0, false);
+        assert!(queue.lanes_for_copies(1).is_empty());
+        push(&mut queue, 2, true);
+        assert!(queue.lanes_for_copies(2).is_empty());
+        queue.lanes[0].unmetered = 128 * 1024 - 1;
+        assert_eq!(queue.lanes_for_copies(1), [0]);
+        queue.lanes[0].unmetered += 1;
+        assert!(queue.lanes_for_copies(1).is_empty());
+    }
+
+    #[test]
+    fn cast_before_the_first_loss_orders_the_next_write() {
+        let mut queue = CallQueue::new(1, SentSchemas::new(true, false));
+        let put = |_: &mut SentSchemas, bytes: &mut Vec<u8>| {
+            bytes.push(0);
+            Order::Leading
+        };
+        queue.push(0, 1, Some(0), put, || true);
+        queue.take(0, &mut 0, &mut Vec::new()).unwrap();
+        for expected in [Order::Leading, Order::Kept] {
+            push(&mut queue, 1, true);
+            assert_eq!(queue.take_undeclared(0, &mut Vec::new()).unwrap().order, expected);
+        }
     }
 
     /// A queue that removed each request at once would move 16,384 times half of its bytes.

@@ -106,6 +106,12 @@ impl Methods {
         }
     }
 
+    /// Stops the handler of a call of this node, unless it has ended.
+    pub(crate) fn cancel_local(&self, call: &CallState) {
+        call.vacate(&self.load, None);
+        call.end();
+    }
+
     fn start_local(
         &self,
         shared: &Arc<Shared>,
@@ -136,18 +142,18 @@ fn spawn_until_stop(shared: Arc<Shared>, handler: Handler) {
 
 /// Stops a handler on this node when its caller no longer waits.
 #[derive(Debug)]
-struct EndOnDrop(Arc<CallState>);
+struct EndOnDrop<'a>(&'a Methods, Arc<CallState>);
 
-impl Drop for EndOnDrop {
+impl Drop for EndOnDrop<'_> {
     fn drop(&mut self) {
-        self.0.end();
+        self.0.cancel_local(&self.1);
     }
 }
 
 /// Calls a method of this node.
 pub(crate) async fn call_local(shared: &Arc<Shared>, request: HandlerRequest) -> CallOutcome {
     let (done, response) = oneshot::channel();
-    let _running = EndOnDrop(request.call.clone());
+    let _running = EndOnDrop(&shared.methods, request.call.clone());
     let to = ResponseTarget::Local(Mutex::new(Some(done)));
     if let Err(status) = shared.methods.start_local(shared, Some(CallKind::Unary), request, to) {
         return CallOutcome::Ended(CallEnd::Status(status));

@@ -16,7 +16,7 @@ use crate::session::calls::incoming::ServedId;
 use crate::session::calls::items::{CallEnd, CallerItems};
 use crate::session::calls::outgoing::CallOutcome;
 use crate::session::calls::streams::{ItemReader, ItemWriter, Streams};
-use crate::session::handlers::Class;
+use crate::session::handlers::{CallState, Class, HandlerLimits};
 use crate::session::schemas::{TypeInfo, Usage};
 use crate::shared::Shared;
 use crate::shared::method_stats::{MethodCounters, Verdict};
@@ -30,12 +30,8 @@ use crate::wire::{CallHeader, CallStatus, Capability, Explanation};
 pub(crate) struct Responder {
     shared: Arc<Shared>,
     to: ResponseTarget,
-    class: Class,
+    call: Arc<CallState>,
     work: Work,
-    /// Memory of the request in bytes.
-    bytes: usize,
-    /// Whether the reservation has moved to [`Class::Responded`].
-    has_responded: AtomicBool,
     is_over: AtomicBool,
     counters: Arc<MethodCounters>,
     arrived: Instant,
@@ -65,6 +61,10 @@ impl ResponseTarget {
         self.streams().and_then(|streams| streams.writer.as_ref()).map_or(0, |writer| writer.end())
     }
 
+    fn peer_limits(&self) -> Option<&HandlerLimits> {
+        self.peer().map(|session| session.calls().handlers())
+    }
+
     fn peer(&self) -> Option<&Arc<Session>> {
         match self {
             Self::Peer { session, .. } => Some(session),
@@ -76,17 +76,11 @@ impl ResponseTarget {
 
 impl Responder {
     /// Reserves a handler for a request with `bytes` bytes. Returns false at a limit. The drop of its responder releases it.
-    fn reserve(shared: &Shared, to: &ResponseTarget, class: Class, bytes: usize) -> bool {
-        let peer = to.peer().map(|session| session.calls().handlers());
+    fn reserve(shared: &Shared, to: &ResponseTarget, call: &CallState, class: Class, bytes: usize) -> bool {
+        let peer = to.peer_limits();
         let requests = to.streams().and_then(|streams| streams.reader.as_ref());
         let has_reader = requests.is_none_or(ItemReader::try_reserve);
-        if !has_reader || peer.is_some_and(|peer| !peer.take(class, bytes)) {
-            return false;
-        }
-        if !shared.methods.load.take(class, bytes) {
-            if let Some(peer) = peer {
-                peer.give(class, bytes);
-            }
+        if !has_reader || !call.reserve(&shared.methods.load, peer, class, bytes) {
             return false;
         }
         if peer.is_none() {
@@ -152,7 +146,8 @@ impl Responder {
         }
         match &self.to {
             ResponseTarget::Peer { session, call, .. } => {
-                session.calls().respond(*call, content, || self.on_responded(session)).await;
+                let on_accepted = || self.call.on_responded(&self.shared.methods.load, session.calls().handlers());
+                session.calls().respond(*call, content, on_accepted).await;
                 self.is_over.store(true, Ordering::Relaxed);
             }
             ResponseTarget::Local(done) => {
@@ -168,12 +163,6 @@ impl Responder {
             }
             ResponseTarget::Cast { .. } => self.end(CallStatus::Ok),
         }
-    }
-
-    fn on_responded(&self, session: &Arc<Session>) {
-        self.has_responded.store(true, Ordering::Relaxed);
-        session.calls().handlers().on_responded(self.class, self.bytes);
-        self.shared.methods.load.on_responded(self.class, self.bytes);
     }
 
     /// Sends a streamed response. Waits for credit and buffer space. Returns false if the call has ended.
@@ -249,6 +238,9 @@ impl Responder {
         if self.is_over.swap(true, Ordering::AcqRel) {
             return;
         }
+        if status == CallStatus::DeadlineExceeded {
+            self.call.vacate(&self.shared.methods.load, self.to.peer_limits());
+        }
         let explanation = explanation.into();
         let is_success = status == CallStatus::Ok
             || status == CallStatus::Cancelled && self.to.streams().is_some_and(|streams| streams.writer.is_some());
@@ -276,18 +268,12 @@ impl Responder {
 impl Drop for Responder {
     fn drop(&mut self) {
         self.end(if std::thread::panicking() { CallStatus::Panicked } else { CallStatus::Cancelled });
-        if *self.has_responded.get_mut() {
-            self.class = Class::Responded;
-            self.bytes = 0;
-        }
-        if let Some(session) = self.to.peer() {
-            session.calls().handlers().give(self.class, self.bytes);
-        } else {
+        if self.to.peer().is_none() {
             self.shared.methods.local_calls.fetch_sub(1, Ordering::Relaxed);
             self.shared.methods.local_streams.fetch_sub(self.to.streams().is_some().into(), Ordering::Relaxed);
         }
         let methods = &self.shared.methods;
-        methods.load.give(self.class, self.bytes);
+        self.call.release(&methods.load, self.to.peer_limits());
         if methods.running[self.work as usize].fetch_sub(1, Ordering::SeqCst) == 1 {
             methods.idle.notify();
         }
@@ -311,7 +297,7 @@ pub(super) fn admit(
     let work = admitted().ok_or_else(|| reject(CallStatus::ShuttingDown))?;
     let bytes = request.body.len();
     let class = Class::of(&request.call_schema.method, to.streams().is_some());
-    if !Responder::reserve(shared, &to, class, bytes) {
+    if !Responder::reserve(shared, &to, &request.call, class, bytes) {
         counters.count_rejected();
         return Err(reject(CallStatus::Overloaded));
     }
@@ -321,10 +307,8 @@ pub(super) fn admit(
     let reply = Responder {
         shared: shared.clone(),
         to,
-        class,
+        call: request.call.clone(),
         work,
-        bytes,
-        has_responded: AtomicBool::new(false),
         is_over: AtomicBool::new(is_stopping),
         counters,
         arrived,

@@ -183,7 +183,7 @@ impl RawRequestSender {
 
     pub(in crate::api::rpc) fn max_size(&self) -> usize {
         match &self.callee {
-            RunningHandler::Local(_) => self.shared.config.max_message_size,
+            RunningHandler::Local(..) => self.shared.config.max_message_size,
             RunningHandler::Peer { session, .. } => session.max_message,
         }
     }

@@ -148,7 +148,7 @@ impl Opening {
                 let items = CallerItems::new(kind, account, window, None);
                 let (streams, of_handler) = items.to_own_node(window);
                 stream_local(shared, request, kind, &items, of_handler);
-                (Source { callee: RunningHandler::Local(call), _wanted: None }, node, streams)
+                (Source { callee: RunningHandler::Local(shared.clone(), call), _wanted: None }, node, streams)
             }
         };
         let requests = writer.map(|writer| Requests {
@@ -212,7 +212,7 @@ impl Drop for Source {
 /// Handler of a running call.
 #[derive(Clone, Debug)]
 pub(super) enum RunningHandler {
-    Local(Arc<CallState>),
+    Local(Arc<Shared>, Arc<CallState>),
     Peer { session: Arc<Session>, id: u64 },
 }
 
@@ -220,7 +220,7 @@ impl RunningHandler {
     /// Cancels the call. Returns whether the request was never sent.
     pub(super) fn cancel(&self) -> bool {
         match self {
-            Self::Local(call) => call.end(),
+            Self::Local(shared, call) => shared.methods.cancel_local(call),
             Self::Peer { session, id } => return session.calls().cancel(*id),
         }
         false
