@@ -144,6 +144,7 @@ impl Traffic {
         let (node, groups) = (&self.node, self.node.groups());
         match *words {
             ["calls", peer] => calls(node, peer.parse()?).await?,
+            ["overlapping-calls", peer] => overlapping_calls(&PeerClient::new(node, peer.parse::<NodeName>()?)).await?,
             ["streams", peer] => streams(&PeerClient::new(node, peer.parse::<NodeName>()?)).await?,
             ["messages", peer] => messages(&PeerClient::new(node, peer.parse::<NodeName>()?)).await?,
             ["join-group"] => {
@@ -220,6 +221,21 @@ async fn calls(node: &Node, name: NodeName) -> Result<()> {
     Ok(())
 }
 
+async fn overlapping_calls(peer: &PeerClient) -> Result<()> {
+    // After a request of this size, the current build sends each cancel on two streams.
+    peer.echo(payload(20_000)).await?;
+    let mut calls = Vec::new();
+    for size in 0..300 {
+        let peer = peer.clone();
+        calls.push(tokio::spawn(async move { peer.echo(payload(size)).await }));
+        tokio::time::sleep(Duration::from_millis(2)).await;
+    }
+    for (size, call) in calls.into_iter().enumerate() {
+        assert_eq!(call.await??.1, payload(size));
+    }
+    cancel(peer).await
+}
+
 async fn streams(peer: &PeerClient) -> Result<()> {
     // More items than fit into the window of a stream.
     let mut numbers = peer.count(5_000).await?;
@@ -233,7 +249,10 @@ async fn streams(peer: &PeerClient) -> Result<()> {
         assert!(payloads.next().await.transpose()? == Some(payload(size)), "wrong item of {size} bytes");
     }
     assert_eq!(payloads.next().await, None);
+    cancel(peer).await
+}
 
+async fn cancel(peer: &PeerClient) -> Result<()> {
     let mut hanging = peer.hang().await?;
     assert_eq!(hanging.next().await, Some(Ok(())));
     drop(hanging);

@@ -38,6 +38,7 @@ mod files;
 mod guests;
 mod harness;
 mod large;
+mod lost_packets;
 mod rolling;
 mod since_0_1_1;
 mod since_0_1_2;

@@ -1,5 +1,6 @@
 //! A lost packet delays only the traffic that must follow it.
 
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use distribute::sim::Conditions;
@@ -87,6 +88,22 @@ async fn casts_between_calls_keep_their_order() {
     tokio::join!(casting, start_calls(&from, &to)).1.join_all().await;
     for n in 0..COUNT {
         assert_eq!(received.recv().await, Some(n));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn call_stays_behind_a_cast() {
+    const SWAP: Method<u64, u64> = Method::new("swap");
+    let (_world, from, to) = lossy_pair().await;
+    let value = AtomicU64::new(0);
+    to.handle_inline(SWAP, move |n| value.swap(n, Ordering::Relaxed)).unwrap();
+    // These calls open the further streams.
+    start_calls(&from, &to).await.join_all().await;
+    for n in 1..200 {
+        from.call(to.name(), SWAP, n).cast().await.unwrap();
+        // The call gets another packet.
+        sleep(millis(1)).await;
+        assert_eq!(from.call(to.name(), SWAP, 0).await, Ok(n));
     }
 }
 

@@ -4,6 +4,7 @@
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use tokio::net::UdpSocket;
 use tokio::runtime::Runtime;
@@ -16,6 +17,36 @@ const TOOL: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 pub struct Firewall {
     runtime: Runtime,
     cut: Arc<Mutex<Cut>>,
+    path: Path,
+}
+
+/// One direction between two nodes.
+#[derive(Clone, Copy, Default)]
+struct Path {
+    delay: Duration,
+    /// Number of packets of which the last one is lost.
+    loss_period: Option<u64>,
+    packets: u64,
+}
+
+impl Path {
+    async fn send(&mut self, socket: &Arc<UdpSocket>, packet: &[u8], to: SocketAddr) {
+        self.packets += 1;
+        if self.loss_period.is_some_and(|period| self.packets.is_multiple_of(period)) {
+            return;
+        }
+        if self.delay.is_zero() {
+            socket.send_to(packet, to).await.unwrap();
+            return;
+        }
+        let delay = tokio::time::sleep(self.delay);
+        let socket = socket.clone();
+        let packet = packet.to_vec();
+        tokio::spawn(async move {
+            delay.await;
+            socket.send_to(&packet, to).await.unwrap();
+        });
+    }
 }
 
 #[derive(Clone, Copy, Default)]
@@ -39,7 +70,12 @@ impl Cut {
 impl Firewall {
     #[expect(clippy::new_without_default, reason = "it starts threads")]
     pub fn new() -> Self {
-        Self { runtime: Runtime::new().unwrap(), cut: Arc::default() }
+        Self { runtime: Runtime::new().unwrap(), cut: Arc::default(), path: Path::default() }
+    }
+
+    /// Returns a firewall that delays the packets in each direction, and drops one in `loss_period`.
+    pub fn lossy(delay: Duration, loss_period: u64) -> Self {
+        Self { path: Path { delay, loss_period: Some(loss_period), packets: 0 }, ..Self::new() }
     }
 
     /// Drops all packets between this host and other nodes from now on.
@@ -61,12 +97,14 @@ impl Firewall {
         let outer = Arc::new(self.runtime.block_on(UdpSocket::bind((host, 0))).unwrap());
         let (outside, inside, cut) = (outer.local_addr().unwrap(), reserve_address(host), self.cut.clone());
         let passes = move |peer: IpAddr| peer == TOOL || !cut.lock().unwrap().separates([host, peer]);
+        let mut path = self.path;
         self.runtime.spawn(async move {
             let (mut inner, mut packet) = (HashMap::new(), [0; 2048]);
             while let Ok((length, peer)) = outer.recv_from(&mut packet).await {
-                let socket = inner.entry(peer).or_insert_with(|| return_path(outer.clone(), peer, passes.clone()));
+                let socket =
+                    inner.entry(peer).or_insert_with(|| return_path(outer.clone(), peer, path, passes.clone()));
                 if passes(peer.ip()) {
-                    socket.send_to(&packet[..length], inside).await.unwrap();
+                    path.send(socket, &packet[..length], inside).await;
                 }
             }
         });
@@ -78,6 +116,7 @@ impl Firewall {
 fn return_path(
     outer: Arc<UdpSocket>,
     peer: SocketAddr,
+    mut path: Path,
     passes: impl Fn(IpAddr) -> bool + Send + 'static,
 ) -> Arc<UdpSocket> {
     let socket = std::net::UdpSocket::bind((peer.ip(), 0)).unwrap();
@@ -87,7 +126,7 @@ fn return_path(
     tokio::spawn(async move {
         while let Ok((length, _)) = inner.recv_from(&mut packet).await {
             if passes(peer.ip()) {
-                outer.send_to(&packet[..length], peer).await.unwrap();
+                path.send(&outer, &packet[..length], peer).await;
             }
         }
     });
