@@ -39,3 +39,19 @@ impl Restriction {
         self.patterns.as_ref().is_some_and(|earlier| allowed.iter().any(|pattern| !earlier.contains(pattern)))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn guest_gets_patterns_of_up_to_4096_bytes() {
+        for (size, is_sent) in [(4096, true), (4097, false)] {
+            let mut allowed: Vec<_> = (0..40).map(|number| format!("{number:0100}")).collect();
+            allowed.push("a".repeat(size - 4000));
+            let mut restriction = Restriction::default();
+            let sent = (0..MANY_REFUSALS).find_map(|_| restriction.on_refusal(&allowed));
+            assert_eq!(sent, is_sent.then_some(allowed));
+        }
+    }
+}

@@ -415,6 +415,32 @@ fn early_pages_start_after_a_backlog_of_250_ms() {
     }
 }
 
+#[test]
+fn backlog_within_2_s_of_an_early_sweep_is_overtaken_at_once() {
+    for (millis, is_early) in [(1999, true), (2000, false)] {
+        let source = Source::new(usize::MAX, true);
+        let mut pager = Pager::new(usize::MAX, None);
+        let attach = Request::Attach { id: SubscriptionId(0), pattern: "*".to_owned(), is_map: true };
+        pager.on_request(attach, &source).unwrap();
+        pager.on_request(Request::Start { after: 0 }, &source).unwrap();
+        pager.set_page_size(0);
+        let publish = || (0..10).for_each(|key| source.publish(&key.to_string(), Some(0)));
+        let early_page = |pager: &mut Pager, millis| {
+            pager.shared_page(0, false, &source);
+            pager.early_page(Duration::from_millis(millis), &source)
+        };
+        publish();
+        let first = [0, 250, 250].into_iter().find_map(|millis| early_page(&mut pager, millis));
+        assert!(first.unwrap().is_sweep);
+        while pager.is_before(10) {
+            pager.shared_page(0, false, &source);
+        }
+        assert!(early_page(&mut pager, 250 + millis).is_none());
+        publish();
+        assert_eq!(early_page(&mut pager, 250 + millis).is_some(), is_early);
+    }
+}
+
 /// The node has not learned of the three publications, because they match none of its patterns.
 #[test]
 fn cursor_of_a_guest_never_ends_the_call() {
