@@ -195,14 +195,10 @@ async fn verify(options: &Options, text: &str) -> Result<()> {
     let name: NodeName = text.parse()?;
     let file = |end: &str| options.out.join(format!("{}.{end}", text.replace(':', "_")));
     let identity = Identity::from_pem(options.out.join("ca.pem"), file("pem"), file("key"))?;
+    let identity = identity.certificate_names(CertificateNames::Uri).with_cookie(Cookie::generate());
     // Binds to another address, because the node may belong to another host or already run on this one.
-    let node = Node::builder(&name)
-        .strict_names()
-        .cluster(&*options.cluster)
-        .identity(identity.certificate_names(CertificateNames::Uri).with_cookie(Cookie::generate()))
-        .bind(([127, 0, 0, 1], 0).into())
-        .start()
-        .await?;
+    let node =
+        Node::member(&name, identity).cluster(&*options.cluster).bind(([127, 0, 0, 1], 0).into()).start().await?;
     println!("{name} starts with its certificate; its key is {}", node.trust().fingerprint());
     node.shutdown().await;
     Ok(())

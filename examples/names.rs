@@ -62,7 +62,7 @@ async fn main() -> Result<()> {
     let network = Network::new(1);
     let ips = [1, 2, 3].map(|host| IpAddr::from([10, 0, 0, host]));
     let cookie = Cookie::generate();
-    let builder = |name: &str, ip| Node::builder(name).strict_names().cookie(cookie.clone()).network(&network.host(ip));
+    let builder = |name: &str, ip| Node::member(name, cookie.clone()).network(&network.host(ip));
     let north = builder("north@10.0.0.1", ips[0]).start().await?;
     let east = builder("east@10.0.0.2", ips[1]).join(north.name()).start().await?;
     let south = builder("south@10.0.0.3", ips[2]).join(north.name()).start().await?;

@@ -65,14 +65,8 @@ async fn main() -> Result<(), distribute::Error> {
     let network = Network::new(1);
     let (here, there): (IpAddr, IpAddr) = ([10, 0, 0, 1].into(), [10, 0, 0, 2].into());
     let cookie = Cookie::generate();
-    let shop = Node::builder("shop@10.0.0.1")
-        .strict_names()
-        .cookie(cookie.clone())
-        .network(&network.host(here))
-        .start()
-        .await?;
-    let bank =
-        Node::builder("bank@10.0.0.2").strict_names().cookie(cookie).network(&network.host(there)).start().await?;
+    let shop = Node::member("shop@10.0.0.1", cookie.clone()).network(&network.host(here)).start().await?;
+    let bank = Node::member("bank@10.0.0.2", cookie).network(&network.host(there)).start().await?;
     let counter = Arc::new(Counter::default());
     bank.serve(AccountServer::from_arc(counter.clone())).await?;
     let mut events = shop.subscribe();

@@ -75,7 +75,7 @@ pub(crate) fn with_clean_stack<T>(compute: impl FnOnce() -> T) -> T {
 ///
 /// # async fn start() -> Result<(), distribute::Error> {
 /// let identity = Identity::from_pem("ca.pem", "shop.pem", "shop.key")?.certificate_names(CertificateNames::Uri);
-/// let shop = Node::builder("shop@10.0.0.2").identity(identity).start().await?;
+/// let shop = Node::member("shop@10.0.0.2", identity).start().await?;
 /// # Ok(()) }
 /// ```
 ///

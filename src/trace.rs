@@ -42,7 +42,7 @@ pub(crate) const TARGET: &str = "distribute::call";
 ///
 /// const PRICE: Method<u64, u64> = Method::new("shop.price");
 ///
-/// let node = Node::builder("here@127.0.0.1:0").cookie(Cookie::generate()).start().await?;
+/// let node = Node::member("here@127.0.0.1:0", Cookie::generate()).start().await?;
 /// node.handle(PRICE, |item| async move {
 ///     // Out: for an HTTP request that the handler makes.
 ///     let header = TraceContext::current().map(|trace| ("traceparent", trace.to_string()));
@@ -175,7 +175,7 @@ impl FromStr for TraceContext {
 ///
 /// const WHICH: Method<(), String> = Method::new("which");
 ///
-/// let node = Node::builder("here@127.0.0.1:0").cookie(Cookie::generate()).start().await?;
+/// let node = Node::member("here@127.0.0.1:0", Cookie::generate()).start().await?;
 /// node.handle(WHICH, |()| async { TraceId::current().unwrap().to_string() })?;
 /// let order = TraceId::generate();
 /// let seen = order.scope(async { node.call(node.name(), WHICH, ()).await }).await?;

@@ -64,7 +64,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     config.inspection = !options.no_inspection;
     let (mut nodes, mut actors) = (Vec::<Node>::new(), Vec::new());
     for n in 1..=options.nodes {
-        let mut builder = Node::builder(format!("shop-{n}@127.0.0.1:0")).cookie(cookie.clone()).config(config.clone());
+        let mut builder = Node::member(format!("shop-{n}@127.0.0.1:0"), cookie.clone()).config(config.clone());
         if let Some(first) = nodes.first() {
             builder = builder.join(first.name());
         }

@@ -163,8 +163,7 @@ impl NodeOptions {
 
     /// Returns a builder with these options.
     pub(crate) fn builder(&self) -> Result<NodeBuilder> {
-        let mut builder =
-            Node::builder(&self.name).strict_names().identity(self.identity()?).config(self.config.clone());
+        let mut builder = Node::member(&self.name, self.identity()?).config(self.config.clone());
         for name in &self.join {
             builder = builder.join(name);
         }

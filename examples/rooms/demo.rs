@@ -18,8 +18,7 @@ pub(crate) async fn run(postgres: Option<String>) -> Result<()> {
         None => ["--sqlite", file.to_str().ok_or("the name of the temporary directory is not UTF-8")?],
     };
     let cookie = Cookie::load_or_generate(cluster.file("cookie"))?;
-    let node =
-        Node::builder("posters@127.0.0.1:0").strict_names().cookie(cookie).config(Config::local()).start().await?;
+    let node = Node::member("posters@127.0.0.1:0", cookie).config(Config::local()).start().await?;
     cluster.join(&node);
     let mut start = async |name: &str| -> Result<Process> {
         let mut host = cluster.start(name, &store).await?;

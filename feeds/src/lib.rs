@@ -11,7 +11,7 @@
 //!
 //! # #[tokio::main(flavor = "current_thread")]
 //! # async fn main() -> Result<(), distribute::Error> {
-//! let node = Node::builder("shop@127.0.0.1:0").cookie(Cookie::generate()).start().await?;
+//! let node = Node::member("shop@127.0.0.1:0", Cookie::generate()).start().await?;
 //! let prices = PRICES.publisher(&node)?;
 //! prices.publish("eu/tea", &499)?;
 //!

@@ -131,7 +131,7 @@ pub trait Actor: Send + Sized + 'static {
 ///     }
 /// }
 ///
-/// let node = Node::builder("here@127.0.0.1:0").cookie(Cookie::generate()).start().await?;
+/// let node = Node::member("here@127.0.0.1:0", Cookie::generate()).start().await?;
 /// let adder = node.spawn(from_fn(0, add)).await?;
 /// adder.address().send(3).await?;
 /// adder.address().send(7).await?;

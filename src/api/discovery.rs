@@ -180,8 +180,7 @@ impl fmt::Display for Seed {
 /// use distribute::discovery::Dns;
 /// use distribute::{Cookie, Node};
 ///
-/// let node = Node::builder("shop@127.0.0.1:0")
-///     .cookie(Cookie::generate())
+/// let node = Node::member("shop@127.0.0.1:0", Cookie::generate())
 ///     .discover(Dns::new("localhost:4370")?) // in production: "shop.internal:4370"
 ///     .start()
 ///     .await?;

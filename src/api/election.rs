@@ -149,7 +149,7 @@ impl Voters {
 ///
 /// # let scratch = tempfile::tempdir().expect("a directory");
 /// # let directory = scratch.path();
-/// let node = Node::builder("a@127.0.0.1:0").cookie(Cookie::generate()).vote_dir(directory).start().await?;
+/// let node = Node::member("a@127.0.0.1:0", Cookie::generate()).vote_dir(directory).start().await?;
 /// // One voter is a majority of one. Use three or five, and the same version and names on all nodes.
 /// let election = node.election("billing", Voters::new(1, [node.name()])).await?;
 ///
@@ -191,7 +191,7 @@ impl Voters {
 ///
 /// # let scratch = tempfile::tempdir().expect("a directory");
 /// # let directory = scratch.path();
-/// let node = Node::builder("a@127.0.0.1:0").cookie(Cookie::generate()).vote_dir(directory).start().await?;
+/// let node = Node::member("a@127.0.0.1:0", Cookie::generate()).vote_dir(directory).start().await?;
 /// let ledger = Mutex::new((Fence::default(), Vec::new()));
 /// node.handle_inline(WRITE, move |(token, line)| {
 ///     let (fence, lines) = &mut *ledger.lock().unwrap();

@@ -72,7 +72,7 @@ typed_name!(Topic<T>, MAX_TOPIC_LEN);
 ///
 /// const PRICE: Topic<(String, u64)> = Topic::new("shop.price");
 ///
-/// let node = Node::builder("here@127.0.0.1:0").cookie(Cookie::generate()).start().await?;
+/// let node = Node::member("here@127.0.0.1:0", Cookie::generate()).start().await?;
 /// let mut prices = node.gossip().subscribe(PRICE);
 /// node.gossip().publish(PRICE, &("tea".into(), 3)).await?;
 /// let price = prices.next().await;

@@ -49,7 +49,7 @@ use crate::views::subscription::{Queue, Subscription};
 ///
 /// const WORKERS: Group<u64> = Group::new("workers");
 ///
-/// let node = Node::builder("here@127.0.0.1:0").cookie(Cookie::generate()).start().await?;
+/// let node = Node::member("here@127.0.0.1:0", Cookie::generate()).start().await?;
 /// let (mut one, mut two) = (node.mailbox(), node.mailbox());
 /// node.groups().join(WORKERS, &one)?;
 /// node.groups().join(WORKERS, &two)?;

@@ -29,7 +29,9 @@ impl Node {
     /// never stops trying, and uses a tunnel only if its other seeds do not respond.
     ///
     /// The default settings are [`Config::wan`](crate::Config::wan), with a `ping_interval` of 10 s and a
-    /// `liveness_timeout` of 20 s.
+    /// `liveness_timeout` of 20 s. Change them with [`configure`](NodeBuilder::configure).
+    ///
+    /// Also call [`strict_names`](NodeBuilder::strict_names). Otherwise another build may read a value into the wrong field.
     pub fn guest(credential: GuestCredential) -> NodeBuilder {
         NodeBuilder::of_guest(credential.0)
     }

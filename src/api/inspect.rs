@@ -50,11 +50,11 @@ use crate::wire::directory::Text;
 /// const ORDERS: Name<u64> = Name::new("orders");
 ///
 /// let cookie = Cookie::generate();
-/// let shop = Node::builder("shop@127.0.0.1:0").cookie(cookie.clone()).start().await?;
+/// let shop = Node::member("shop@127.0.0.1:0", cookie.clone()).start().await?;
 /// let orders = shop.mailbox();
 /// shop.registry().register(ORDERS, &orders).await?;
 ///
-/// let desk = Node::builder("desk@127.0.0.1:0").cookie(cookie).start().await?;
+/// let desk = Node::member("desk@127.0.0.1:0", cookie).start().await?;
 /// let inspection = InspectionClient::new(&desk, shop.name());
 /// let mut request = PageRequest::default();
 /// loop {

@@ -43,8 +43,8 @@ const LEAVE_TIMEOUT: Duration = Duration::from_secs(1);
 /// use distribute::{Cookie, Node};
 ///
 /// let cookie = Cookie::generate();
-/// let one = Node::builder("one@127.0.0.1:0").cookie(cookie.clone()).start().await?;
-/// let two = Node::builder("two@127.0.0.1:0").cookie(cookie).join(one.name()).start().await?;
+/// let one = Node::member("one@127.0.0.1:0", cookie.clone()).start().await?;
+/// let two = Node::member("two@127.0.0.1:0", cookie).join(one.name()).start().await?;
 ///
 /// assert_eq!(one.membership().wait_for_alive(2).await, Some(vec![one.id(), two.id()]));
 /// assert_eq!(one.membership().nominal_leader(), Some(two.id()));

@@ -172,7 +172,7 @@ pub struct Down {
 /// use distribute::monitor::DownReason;
 /// use distribute::{Cookie, Node};
 ///
-/// let node = Node::builder("here@127.0.0.1:0").cookie(Cookie::generate()).start().await?;
+/// let node = Node::member("here@127.0.0.1:0", Cookie::generate()).start().await?;
 /// let numbers = node.mailbox::<u64>();
 /// let gone = node.monitor(&numbers);
 /// drop(numbers);
@@ -264,7 +264,7 @@ impl<M: Message> Mailbox<M> {
     ///     Down(Down),
     /// }
     ///
-    /// let node = Node::builder("here@127.0.0.1:0").cookie(Cookie::generate()).start().await?;
+    /// let node = Node::member("here@127.0.0.1:0", Cookie::generate()).start().await?;
     /// let mut events = node.mailbox::<Event>();
     /// let desk = node.mailbox::<u64>();
     /// events.monitor(&desk, Event::Down);

@@ -28,7 +28,7 @@ use crate::error::{Effect, Retryable};
 ///
 /// const DOUBLE: Method<u64, u64> = Method::new("double");
 ///
-/// let node = Node::builder("here@127.0.0.1:0").cookie(Cookie::generate()).start().await?;
+/// let node = Node::member("here@127.0.0.1:0", Cookie::generate()).start().await?;
 /// let serving = tokio::spawn({
 ///     let node = node.clone();
 ///     async move {

@@ -35,8 +35,8 @@ use crate::wire::{Capability, DecodeFailure};
 /// use distribute::{Cookie, Node};
 ///
 /// let cookie = Cookie::generate();
-/// let one = Node::builder("one@127.0.0.1:0").cookie(cookie.clone()).start().await?;
-/// let two = Node::builder("two@127.0.0.1:0").cookie(cookie).start().await?;
+/// let one = Node::member("one@127.0.0.1:0", cookie.clone()).start().await?;
+/// let two = Node::member("two@127.0.0.1:0", cookie).start().await?;
 /// let mut texts = two.mailbox::<String>();
 /// texts.address().bind(&one).send("seven".into()).await?;
 /// assert_eq!(texts.recv().await.as_deref(), Some("seven"));

@@ -37,8 +37,8 @@ use crate::shared::Shared;
 /// use distribute::{Cookie, Node};
 ///
 /// let (old, new) = (Cookie::generate(), Cookie::generate());
-/// let one = Node::builder("one@127.0.0.1:0").cookie(old.clone()).start().await?;
-/// let two = Node::builder("two@127.0.0.1:0").cookie(old.clone()).join(one.name()).start().await?;
+/// let one = Node::member("one@127.0.0.1:0", old.clone()).start().await?;
+/// let two = Node::member("two@127.0.0.1:0", old.clone()).join(one.name()).start().await?;
 /// two.connect(one.name()).await?;
 /// let id = one.id();
 ///

@@ -92,8 +92,8 @@ pub struct NetworkStats {
 ///
 /// let (network, cookie) = (sim::Network::new(1), Cookie::generate());
 /// let [a, b] = [[10, 0, 0, 1], [10, 0, 0, 2]].map(IpAddr::from);
-/// let shop = Node::builder("shop@10.0.0.1").cookie(cookie.clone()).network(&network.host(a)).start().await?;
-/// let desk = Node::builder("desk@10.0.0.2").cookie(cookie).network(&network.host(b)).start().await?;
+/// let shop = Node::member("shop@10.0.0.1", cookie.clone()).network(&network.host(a)).start().await?;
+/// let desk = Node::member("desk@10.0.0.2", cookie).network(&network.host(b)).start().await?;
 /// shop.handle(PRICE, |item| async move { 3 * item })?;
 ///
 /// network.cut(a, b);

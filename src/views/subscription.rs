@@ -35,11 +35,11 @@ pub enum Event<S, C> {
 /// use distribute::{Cookie, Event, Node};
 ///
 /// let cookie = Cookie::generate();
-/// let one = Node::builder("one@127.0.0.1:0").cookie(cookie.clone()).start().await?;
+/// let one = Node::member("one@127.0.0.1:0", cookie.clone()).start().await?;
 /// let mut members = one.membership().subscribe();
 /// assert!(matches!(members.next().await, Some(Event::Snapshot(members)) if members.len() == 1));
 ///
-/// let two = Node::builder("two@127.0.0.1:0").cookie(cookie).join(one.name()).start().await?;
+/// let two = Node::member("two@127.0.0.1:0", cookie).join(one.name()).start().await?;
 /// assert!(matches!(members.next().await, Some(Event::Change(MemberChange::Joined(two))) if two.id.name().local() == "two"));
 /// # two.shutdown().await;
 /// # one.shutdown().await;

@@ -58,7 +58,7 @@ use crate::util::sync::lock;
 ///     }
 /// }
 ///
-/// let node = Node::builder("here@127.0.0.1:0").cookie(Cookie::generate()).start().await?;
+/// let node = Node::member("here@127.0.0.1:0", Cookie::generate()).start().await?;
 /// let room = node.spawn(Room { guests: 0 }).await?;
 /// let guest = node.mailbox::<String>();
 /// room.address().send(Event::Join(guest.address())).await?;

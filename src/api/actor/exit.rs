@@ -152,7 +152,7 @@ impl Status {
 ///     }
 /// }
 ///
-/// let node = Node::builder("here@127.0.0.1:0").cookie(Cookie::generate()).start().await?;
+/// let node = Node::member("here@127.0.0.1:0", Cookie::generate()).start().await?;
 /// let checker = node.spawn(from_fn((), check)).await?;
 /// let watch = node.monitor(&checker);
 /// checker.address().send(10).await?;

@@ -41,7 +41,7 @@ impl Node {
     ///
     /// const SQUARERS: Group<SquarerMessage> = Group::new("squarers");
     ///
-    /// let node = Node::builder("here@127.0.0.1:0").cookie(Cookie::generate()).start().await?;
+    /// let node = Node::member("here@127.0.0.1:0", Cookie::generate()).start().await?;
     /// let pool = node.spawn_pool(SQUARERS, 4, |_index| Squarer).restart(Restart::on_panic()).await?;
     /// assert_eq!((pool.members().len(), node.groups().count(SQUARERS)), (4, 4));
     ///

@@ -26,7 +26,7 @@ use crate::util::tasks::spawn_boxed;
 ///     log.extend(line.bytes());
 /// }
 ///
-/// let node = Node::builder("here@127.0.0.1:0").cookie(Cookie::generate()).start().await?;
+/// let node = Node::member("here@127.0.0.1:0", Cookie::generate()).start().await?;
 /// let closed = Arc::new(AtomicU32::new(0));
 /// let count = closed.clone();
 /// let log = Resource::new(Vec::new(), move |_lines| drop(count.fetch_add(1, Ordering::Relaxed)));
@@ -75,7 +75,7 @@ impl<T: Send + 'static> Resource<T> {
     /// use distribute::actor::Resource;
     /// use distribute::{Cookie, Node};
     ///
-    /// let node = Node::builder("here@127.0.0.1:0").cookie(Cookie::generate()).start().await?;
+    /// let node = Node::member("here@127.0.0.1:0", Cookie::generate()).start().await?;
     /// let owner = node.mailbox::<u64>();
     /// let (tell, closed) = tokio::sync::oneshot::channel();
     /// Resource::new(tell, |tell| drop(tell.send("closed"))).until(node.monitor(&owner));

@@ -31,7 +31,7 @@ pub const MAX_RESTARTS: u32 = 10_000;
 ///     assert!(1000 / number < 1000, "dividing by zero panics, too");
 /// }
 ///
-/// let node = Node::builder("here@127.0.0.1:0").cookie(Cookie::generate()).start().await?;
+/// let node = Node::member("here@127.0.0.1:0", Cookie::generate()).start().await?;
 /// let policy = Restart::on_panic().limit(3, Duration::from_secs(10)).backoff(Duration::ZERO, Duration::from_secs(1));
 /// let inverter = node.spawn(from_fn(0, invert)).restart(policy, || from_fn(0, invert)).await?;
 /// for number in [0, 5, 0] {

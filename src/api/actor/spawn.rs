@@ -44,7 +44,7 @@ impl Node {
     ///     }
     /// }
     ///
-    /// let node = Node::builder("here@127.0.0.1:0").cookie(Cookie::generate()).start().await?;
+    /// let node = Node::member("here@127.0.0.1:0", Cookie::generate()).start().await?;
     /// let sum = node.spawn(Sum(0)).await?;
     /// for (number, total) in [(3, 3), (4, 7), (5, 12)] {
     ///     assert_eq!(sum.address().call(move |reply_to| Add { number, reply_to }).await?, total);
@@ -79,7 +79,7 @@ impl Node {
 ///     println!("{text}");
 /// }
 ///
-/// let node = Node::builder("here@127.0.0.1:0").cookie(Cookie::generate()).start().await?;
+/// let node = Node::member("here@127.0.0.1:0", Cookie::generate()).start().await?;
 /// node.ready().await?;
 /// let first = node.spawn(from_fn((), print)).named(DESK).await?;
 /// let second = node.spawn(from_fn((), print)).named(DESK).await;
@@ -128,7 +128,7 @@ impl<A: Actor> Spawn<A> {
     ///
     /// const LEDGER: Name<u64> = Name::new("ledger");
     ///
-    /// # let node = Node::builder("here@127.0.0.1:0").cookie(Cookie::generate()).start().await?;
+    /// # let node = Node::member("here@127.0.0.1:0", Cookie::generate()).start().await?;
     /// # node.ready().await?;
     /// let ledger = from_fn(0, async |total: &mut u64, number: u64, _: &ActorContext<u64>| {
     ///     *total += number;

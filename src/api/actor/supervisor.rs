@@ -36,7 +36,7 @@ impl Node {
 ///     *total += number;
 /// }
 ///
-/// let node = Node::builder("here@127.0.0.1:0").cookie(Cookie::generate()).start().await?;
+/// let node = Node::member("here@127.0.0.1:0", Cookie::generate()).start().await?;
 /// let root = node.supervisor(Strategy::OneForAll);
 /// let make = || from_fn(0, add);
 /// let debit = node.spawn(make()).restart(Restart::on_panic(), make).under(&root).await?;

@@ -26,8 +26,8 @@ impl Node {
     /// use distribute::{Cookie, Node};
     ///
     /// let cookie = Cookie::generate();
-    /// let shop = Node::builder("shop@127.0.0.1:0").cookie(cookie.clone()).start().await?;
-    /// let desk = Node::builder("desk@127.0.0.1:0").cookie(cookie).start().await?;
+    /// let shop = Node::member("shop@127.0.0.1:0", cookie.clone()).start().await?;
+    /// let desk = Node::member("desk@127.0.0.1:0", cookie).start().await?;
     /// let address = ([127, 0, 0, 1], shop.name().port()).into();
     /// assert_eq!(&desk.identify(Seed::Address(address)).await?, shop.name());
     /// # desk.shutdown().await;

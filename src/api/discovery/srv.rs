@@ -34,7 +34,8 @@ const DNS_NAME: ParseError = ParseError::expected("a DNS name without a port");
 /// use distribute::Node;
 /// use distribute::discovery::Srv;
 ///
-/// let builder = Node::builder("shop@10.0.0.2:23817").discover(Srv::new("shop.service.consul")?).bootstrap_expect(3);
+/// # let cookie = distribute::Cookie::generate();
+/// let builder = Node::member("shop@10.0.0.2:23817", cookie).discover(Srv::new("shop.service.consul")?).bootstrap_expect(3);
 /// # Ok::<(), distribute::Error>(())
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -52,7 +52,7 @@ impl Election {
     /// const COUNTER: Name<Next> = Name::new("counter");
     ///
     /// # let directory = tempfile::tempdir().expect("a directory");
-    /// let node = Node::builder("a@127.0.0.1:0").cookie(Cookie::generate()).vote_dir(directory.path()).start().await?;
+    /// let node = Node::member("a@127.0.0.1:0", Cookie::generate()).vote_dir(directory.path()).start().await?;
     /// let election = node.election("counter", Voters::new(1, [node.name()])).await?;
     /// let finding = election.clone();
     /// tokio::spawn(async move {

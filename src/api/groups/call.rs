@@ -21,7 +21,7 @@ impl Groups {
     ///
     /// const SQUARERS: Group<(u64, ReplyTo<u64>)> = Group::new("squarers");
     ///
-    /// let node = Node::builder("here@127.0.0.1:0").cookie(Cookie::generate()).start().await?;
+    /// let node = Node::member("here@127.0.0.1:0", Cookie::generate()).start().await?;
     /// let mut squarer = node.mailbox();
     /// node.groups().join(SQUARERS, &squarer)?; // on any node, any number of times
     /// tokio::spawn(async move {

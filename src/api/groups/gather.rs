@@ -52,7 +52,7 @@ impl Groups {
 ///
 /// const WORKERS: Group<Load> = Group::new("workers");
 ///
-/// let node = Node::builder("here@127.0.0.1:0").cookie(Cookie::generate()).start().await?;
+/// let node = Node::member("here@127.0.0.1:0", Cookie::generate()).start().await?;
 /// let mut worker = node.mailbox();
 /// node.groups().join(WORKERS, &worker)?;
 /// let id = worker.id();

@@ -43,7 +43,7 @@ impl Groups {
 ///
 /// const PRICES: Group<u64> = Group::new("prices");
 ///
-/// let node = Node::builder("here@127.0.0.1:0").cookie(Cookie::generate()).start().await?;
+/// let node = Node::member("here@127.0.0.1:0", Cookie::generate()).start().await?;
 /// let mut prices = node.mailbox();
 /// node.groups().join(PRICES, &prices)?;
 /// let report = node.groups().send_all(PRICES, &42).await?;

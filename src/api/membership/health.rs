@@ -20,7 +20,7 @@ use crate::views::members::{HealthCheck, Unreachable};
 /// use distribute::membership::{Health, HealthIssue};
 /// use distribute::{Cookie, Node};
 ///
-/// let node = Node::builder("here@127.0.0.1:0").cookie(Cookie::generate()).start().await?;
+/// let node = Node::member("here@127.0.0.1:0", Cookie::generate()).start().await?;
 /// assert_eq!(node.health(), Health::Isolated(vec![HealthIssue::Alone]));
 /// # node.shutdown().await;
 /// # Ok(()) }

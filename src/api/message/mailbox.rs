@@ -64,7 +64,7 @@ impl<M: Message> Message for Address<M> {
 /// # async fn main() -> Result<(), distribute::Error> {
 /// use distribute::{Cookie, Node};
 ///
-/// let node = Node::builder("here@127.0.0.1:0").cookie(Cookie::generate()).start().await?;
+/// let node = Node::member("here@127.0.0.1:0", Cookie::generate()).start().await?;
 /// let mut numbers = node.mailbox::<u64>();
 /// let there = numbers.address();
 /// there.send(42).await?;
@@ -83,7 +83,7 @@ impl<M: Message> Message for Address<M> {
 /// use std::time::Duration;
 /// use distribute::{Cookie, Node};
 ///
-/// let node = Node::builder("here@127.0.0.1:0").cookie(Cookie::generate()).start().await?;
+/// let node = Node::member("here@127.0.0.1:0", Cookie::generate()).start().await?;
 /// let mut numbers = node.mailbox::<u64>();
 /// let mut texts = node.mailbox::<String>();
 /// numbers.address().send(2).await?;
@@ -374,7 +374,7 @@ impl<M> Received<M> {
     /// use distribute::trace::TraceId;
     /// use distribute::{Cookie, Node};
     ///
-    /// let node = Node::builder("here@127.0.0.1:0").cookie(Cookie::generate()).start().await?;
+    /// let node = Node::member("here@127.0.0.1:0", Cookie::generate()).start().await?;
     /// let (mut first, mut second) = (node.mailbox::<u64>(), node.mailbox::<u64>());
     /// let order = TraceId::generate();
     /// order.scope(async { first.address().send(7).await }).await?;

@@ -19,8 +19,8 @@ impl<M: Message> Mailbox<M> {
     /// use distribute::{Address, Cookie, Node};
     ///
     /// let cookie = Cookie::generate();
-    /// let here = Node::builder("here@127.0.0.1:0").cookie(cookie.clone()).start().await?;
-    /// let there = Node::builder("there@127.0.0.1:0").cookie(cookie).start().await?;
+    /// let here = Node::member("here@127.0.0.1:0", cookie.clone()).start().await?;
+    /// let there = Node::member("there@127.0.0.1:0", cookie).start().await?;
     /// let mut numbers = here.mailbox::<u64>();
     ///
     /// // Another program uses the id of this mailbox for messages of another type.

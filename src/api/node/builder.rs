@@ -281,12 +281,12 @@ impl NodeBuilder {
     ///
     /// ```
     /// use distribute::registry::{ConflictPolicy, NameFamily};
-    /// use distribute::{Name, Node};
+    /// use distribute::{Cookie, Name, Node};
     ///
     /// const SESSIONS: NameFamily<u64> = NameFamily::new("session");
     /// const CRON: Name<u64> = Name::new("cron");
     ///
-    /// let builder = Node::builder("shop@127.0.0.1:4370")
+    /// let builder = Node::member("shop@127.0.0.1:4370", Cookie::generate())
     ///     .conflict_policy_for(SESSIONS, ConflictPolicy::newest()) // where the user is now
     ///     .conflict_policy_for(CRON, ConflictPolicy::priority(["db@127.0.0.1:4371".parse()?]));
     /// # Ok::<(), distribute::Error>(())
@@ -304,9 +304,8 @@ impl NodeBuilder {
     /// # async fn main() -> Result<(), distribute::Error> {
     /// use distribute::{Cookie, Node};
     ///
-    /// let node = Node::builder("shop@127.0.0.1:0") // in production: the address that other nodes dial
+    /// let node = Node::member("shop@127.0.0.1:0", Cookie::generate()) // in production: the address that peers dial
     ///     .bind("0.0.0.0:0".parse().unwrap())
-    ///     .cookie(Cookie::generate())
     ///     .start()
     ///     .await?;
     /// assert!(node.local_addr().ip().is_unspecified());

@@ -37,7 +37,7 @@ impl Node {
     ///
     /// struct Zone(&'static str);
     ///
-    /// let node = Node::builder("here@127.0.0.1:0").cookie(Cookie::generate()).start().await?;
+    /// let node = Node::member("here@127.0.0.1:0", Cookie::generate()).start().await?;
     /// assert_eq!(node.extension(|| Zone("north")).0, "north");
     /// assert_eq!(node.clone().extension(|| Zone("south")).0, "north");
     /// # node.shutdown().await;

@@ -28,8 +28,8 @@ use crate::util::tasks::spawn_boxed;
 /// use distribute::{Cookie, Node};
 ///
 /// let cookie = Cookie::generate();
-/// let one = Node::builder("one@127.0.0.1:0").cookie(cookie.clone()).start().await?;
-/// let two = Node::builder("two@127.0.0.1:0").cookie(cookie).join(one.name()).start().await?;
+/// let one = Node::member("one@127.0.0.1:0", cookie.clone()).start().await?;
+/// let two = Node::member("two@127.0.0.1:0", cookie).join(one.name()).start().await?;
 /// two.connect(one.name()).await?;
 /// assert_eq!(two.sessions(), [one.id()]);
 /// two.shutdown().await;
@@ -101,8 +101,8 @@ impl Node {
     /// use distribute::{Cookie, Node};
     ///
     /// let cookie = Cookie::generate();
-    /// let shop = Node::builder("shop@127.0.0.1:0").cookie(cookie.clone()).start().await?;
-    /// let node = Node::builder("desk@127.0.0.1:0").cookie(cookie).join(shop.name()).start().await?;
+    /// let shop = Node::member("shop@127.0.0.1:0", cookie.clone()).start().await?;
+    /// let node = Node::member("desk@127.0.0.1:0", cookie).join(shop.name()).start().await?;
     /// node.ready().await?;
     /// # node.shutdown().await;
     /// # Ok(()) }
@@ -164,7 +164,7 @@ impl Node {
     /// # #[tokio::main(flavor = "current_thread")]
     /// # async fn main() -> Result<(), distribute::Error> {
     /// # use distribute::{Cookie, Node};
-    /// # let node = Node::builder("shop@127.0.0.1:0").cookie(Cookie::generate()).start().await?;
+    /// # let node = Node::member("shop@127.0.0.1:0", Cookie::generate()).start().await?;
     /// # if false {
     /// let _ = tokio::signal::ctrl_c().await;
     /// # }
@@ -202,7 +202,7 @@ impl Node {
     ///
     /// const DOUBLE: Method<u64, u64> = Method::new("double");
     ///
-    /// let node = Node::builder("here@127.0.0.1:0").cookie(Cookie::generate()).start().await?;
+    /// let node = Node::member("here@127.0.0.1:0", Cookie::generate()).start().await?;
     /// node.handle(DOUBLE, |n| async move { 2 * n })?;
     /// assert_eq!(node.drain().await, 0);
     /// assert_eq!(node.call(node.name(), DOUBLE, 4).await, Err(CallError::ShuttingDown));
@@ -244,8 +244,8 @@ impl Node {
     /// use distribute::{Cookie, Node};
     ///
     /// let cookie = Cookie::generate();
-    /// let old = Node::builder("old@127.0.0.1:0").cookie(cookie.clone()).start().await?;
-    /// let new = Node::builder("new@127.0.0.1:0").cookie(cookie).start().await?;
+    /// let old = Node::member("old@127.0.0.1:0", cookie.clone()).start().await?;
+    /// let new = Node::member("new@127.0.0.1:0", cookie).start().await?;
     /// let mut states = new.mailbox::<String>();
     /// let successor = states.address();
     /// old.before_drain(move |node| async move {

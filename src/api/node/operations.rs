@@ -136,8 +136,8 @@ impl Node {
     /// use distribute::{Cookie, Node};
     ///
     /// let cookie = Cookie::generate();
-    /// let one = Node::builder("one@127.0.0.1:0").cookie(cookie.clone()).start().await?;
-    /// let two = Node::builder("two@127.0.0.1:0").cookie(cookie).join(one.name()).join("three@127.0.0.1:1").start().await?;
+    /// let one = Node::member("one@127.0.0.1:0", cookie.clone()).start().await?;
+    /// let two = Node::member("two@127.0.0.1:0", cookie).join(one.name()).join("three@127.0.0.1:1").start().await?;
     /// let report = two.join_report().await;
     /// assert_eq!(report.connected().map(|(node, _)| node).collect::<Vec<_>>(), [one.name()]);
     /// for (seed, error) in report.failed() {

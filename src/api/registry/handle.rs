@@ -28,7 +28,7 @@ use crate::views::subscription::Subscription;
 ///
 /// const ORDERS: Name<u64> = Name::new("orders");
 ///
-/// let node = Node::builder("here@127.0.0.1:0").cookie(Cookie::generate()).start().await?;
+/// let node = Node::member("here@127.0.0.1:0", Cookie::generate()).start().await?;
 /// node.ready().await?;
 /// let mut orders = node.mailbox::<u64>();
 /// node.registry().register(ORDERS, &orders).await?;
@@ -164,7 +164,7 @@ impl Registry {
     ///
     /// const ORDERS: Name<Order> = Name::new("orders");
     ///
-    /// # let node = distribute::Node::builder("a@127.0.0.1:0").cookie(distribute::Cookie::generate()).start().await?;
+    /// # let node = distribute::Node::member("a@127.0.0.1:0", distribute::Cookie::generate()).start().await?;
     /// # let mut mailbox = node.mailbox();
     /// # node.registry().register(ORDERS, &mailbox).await?;
     /// let orders = node.registry().wait_for(ORDERS).timeout(Duration::from_secs(5)).await?;
@@ -209,7 +209,7 @@ impl Registry {
     ///
     /// const USERS: NameFamily<u64> = NameFamily::new("user");
     ///
-    /// let node = Node::builder("here@127.0.0.1:0").cookie(Cookie::generate()).start().await?;
+    /// let node = Node::member("here@127.0.0.1:0", Cookie::generate()).start().await?;
     /// node.ready().await?;
     /// let mut users = node.registry().subscribe(USERS);
     /// assert_eq!(users.next().await, Some(Event::Snapshot(Vec::new())));

@@ -88,7 +88,7 @@ impl Registry {
 ///
 /// const DESK: Name<String> = Name::new("desk");
 ///
-/// let node = Node::builder("here@127.0.0.1:0").cookie(Cookie::generate()).start().await?;
+/// let node = Node::member("here@127.0.0.1:0", Cookie::generate()).start().await?;
 /// node.ready().await?;
 /// let desk = node.mailbox::<String>();
 /// let register = node.registry().register(DESK, &desk).metadata("zone=b").close_on_loss();

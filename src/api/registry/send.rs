@@ -52,7 +52,7 @@ impl Registry {
     ///
     /// const STOCK: Name<(u64, ReplyTo<u32>)> = Name::new("stock");
     ///
-    /// let node = Node::builder("here@127.0.0.1:0").cookie(Cookie::generate()).start().await?;
+    /// let node = Node::member("here@127.0.0.1:0", Cookie::generate()).start().await?;
     /// node.ready().await?;
     /// let mut stock = node.mailbox();
     /// node.registry().register(STOCK, &stock).await?;

@@ -36,7 +36,7 @@ impl Registry {
     /// # async fn main() -> Result<(), distribute::Error> {
     /// # use distribute::{Bytes, Cookie, Name, Node};
     /// # const ORDERS: Name<u64> = Name::new("orders");
-    /// # let node = Node::builder("here@127.0.0.1:0").cookie(Cookie::generate()).start().await?;
+    /// # let node = Node::member("here@127.0.0.1:0", Cookie::generate()).start().await?;
     /// # node.ready().await?;
     /// # let orders = node.mailbox::<u64>();
     /// node.registry().register(ORDERS, &orders).metadata("1").await?;

@@ -14,7 +14,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let arguments: Vec<_> = std::env::args().collect();
     let [_, name, cookie_file] = &*arguments else { return Err("usage: calculator NODE COOKIE-FILE".into()) };
 
-    let node = Node::builder(name).strict_names().cookie(Cookie::load_or_generate(cookie_file)?).start().await?;
+    let node = Node::member(name, Cookie::load_or_generate(cookie_file)?).start().await?;
     let mut questions = node.mailbox();
     node.registry().register(CALCULATOR, &questions).await?;
     println!("{} is ready", node.name());

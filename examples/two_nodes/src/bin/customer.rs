@@ -18,7 +18,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         return Err("usage: customer NODE COOKIE-FILE JOIN NUMBER...".into());
     };
 
-    let node = Node::builder(name).strict_names().cookie(Cookie::load(cookie_file)?).join(join).start().await?;
+    let node = Node::member(name, Cookie::load(cookie_file)?).join(join).start().await?;
     let calculator = node.registry().wait_for(CALCULATOR).timeout(Duration::from_secs(10)).await?;
     println!("the calculator is on {}", calculator.node().name());
     for number in numbers {

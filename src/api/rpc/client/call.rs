@@ -27,7 +27,7 @@ use crate::wire::ExpectedResponse;
 ///
 /// const NEVER: Method<(), ()> = Method::new("never");
 ///
-/// let node = Node::builder("here@127.0.0.1:0").cookie(Cookie::generate()).start().await?;
+/// let node = Node::member("here@127.0.0.1:0", Cookie::generate()).start().await?;
 /// node.handle(NEVER, |()| std::future::pending())?;
 /// let timeout = Duration::from_millis(10);
 /// let error = node.call(node.name(), NEVER, ()).timeout(timeout).await.unwrap_err();
@@ -101,7 +101,7 @@ impl<Q, R> Call<Q, R> {
     ///
     /// const DOUBLE: Method<u64, u64> = Method::new("double");
     ///
-    /// let node = Node::builder("here@127.0.0.1:0").cookie(Cookie::generate()).start().await?;
+    /// let node = Node::member("here@127.0.0.1:0", Cookie::generate()).start().await?;
     /// let call = tokio::spawn(node.call(node.name(), DOUBLE, 4).retry(Retry::new()).into_future());
     /// tokio::task::yield_now().await; // The first attempt fails, because the method is not served yet.
     /// node.handle(DOUBLE, |n| async move { 2 * n })?;
@@ -157,7 +157,7 @@ impl<Q: Send + 'static, R: Send + 'static> Call<Q, R> {
     ///
     /// const NOTE: Method<String, ()> = Method::new("note");
     ///
-    /// let node = Node::builder("here@127.0.0.1:0").cookie(Cookie::generate()).start().await?;
+    /// let node = Node::member("here@127.0.0.1:0", Cookie::generate()).start().await?;
     /// let (notes, mut received) = tokio::sync::mpsc::unbounded_channel();
     /// node.handle_inline(NOTE, move |text| drop(notes.send(text)))?;
     /// node.call(node.name(), NOTE, "seen".into()).cast().await?;

@@ -41,7 +41,7 @@ impl<M: Message> Address<M> {
     /// #[derive(Serialize, Deserialize, Message)]
     /// struct Stock { item: u64, reply_to: ReplyTo<u32> }
     ///
-    /// let node = Node::builder("here@127.0.0.1:0").cookie(Cookie::generate()).start().await?;
+    /// let node = Node::member("here@127.0.0.1:0", Cookie::generate()).start().await?;
     /// let mut requests = node.mailbox::<Stock>();
     /// let stock = requests.address();
     /// tokio::spawn(async move {

@@ -33,8 +33,8 @@ use crate::trace::TraceContext;
 /// const DOUBLE: Method<u64, u64> = Method::new("double");
 ///
 /// let cookie = Cookie::generate();
-/// let one = Node::builder("one@127.0.0.1:0").cookie(cookie.clone()).start().await?;
-/// let two = Node::builder("two@127.0.0.1:0").cookie(cookie).start().await?;
+/// let one = Node::member("one@127.0.0.1:0", cookie.clone()).start().await?;
+/// let two = Node::member("two@127.0.0.1:0", cookie).start().await?;
 /// for node in [&one, &two] {
 ///     node.handle(DOUBLE, |n| async move { 2 * n })?;
 /// }

@@ -20,7 +20,7 @@ use crate::trace::{TraceContext, TraceId};
 ///
 /// const WHO: Method<(), String> = Method::new("who");
 ///
-/// let node = Node::builder("here@127.0.0.1:0").cookie(Cookie::generate()).start().await?;
+/// let node = Node::member("here@127.0.0.1:0", Cookie::generate()).start().await?;
 /// node.handle(WHO, |()| async {
 ///     let call = CallContext::current().expect("a handler has a context");
 ///     call.caller().name().to_string()

@@ -94,7 +94,7 @@ impl Node {
     ///
     /// const LENGTH: Method<String, u64> = Method::new("text.length");
     ///
-    /// let node = Node::builder("here@127.0.0.1:0").cookie(Cookie::generate()).start().await?;
+    /// let node = Node::member("here@127.0.0.1:0", Cookie::generate()).start().await?;
     /// node.handle(LENGTH, |text| async move { text.len() as u64 })?;
     /// assert_eq!(node.call(node.name(), LENGTH, "seven".into()).await?, 5);
     /// # node.shutdown().await;
@@ -129,7 +129,7 @@ impl Node {
     ///
     /// const NEXT: Method<(), u64> = Method::new("next");
     ///
-    /// let node = Node::builder("here@127.0.0.1:0").cookie(Cookie::generate()).start().await?;
+    /// let node = Node::member("here@127.0.0.1:0", Cookie::generate()).start().await?;
     /// let next = AtomicU64::new(0);
     /// node.handle_inline(NEXT, move |()| next.fetch_add(1, Ordering::Relaxed))?;
     /// assert_eq!(node.call(node.name(), NEXT, ()).await?, 0);

@@ -152,7 +152,7 @@ impl Node {
     ///
     /// const GREETERS: Group<()> = Group::new("greeters");
     ///
-    /// let node = Node::builder("shop@127.0.0.1:0").cookie(Cookie::generate()).start().await?;
+    /// let node = Node::member("shop@127.0.0.1:0", Cookie::generate()).start().await?;
     /// node.serve(GreeterServer::new(MyGreeter)).in_group(GREETERS).await?; // on every server
     ///
     /// let greeter = GreeterClient::new(&node, GREETERS); // on any node

@@ -37,7 +37,7 @@ impl Node {
     ///
     /// const COUNT: Method<u64, u64> = Method::new("count");
     ///
-    /// let node = Node::builder("here@127.0.0.1:0").cookie(Cookie::generate()).start().await?;
+    /// let node = Node::member("here@127.0.0.1:0", Cookie::generate()).start().await?;
     /// node.handle_stream(COUNT, |to, mut numbers| async move {
     ///     for n in 0..to {
     ///         if numbers.send(n).await.is_err() {
@@ -78,7 +78,7 @@ impl Node {
     ///
     /// const SUM: Method<u64, Option<u64>, RequestStream<u64>> = Method::new("sum");
     ///
-    /// let node = Node::builder("here@127.0.0.1:0").cookie(Cookie::generate()).start().await?;
+    /// let node = Node::member("here@127.0.0.1:0", Cookie::generate()).start().await?;
     /// node.handle_client_stream(SUM, |mut sum, mut numbers| async move {
     ///     while let Some(number) = numbers.next().await {
     ///         sum = sum.checked_add(number.ok()?)?;
@@ -130,7 +130,7 @@ impl Node {
     ///
     /// const SHOUT: Method<(), String, RequestStream<String>> = Method::new("shout");
     ///
-    /// let node = Node::builder("here@127.0.0.1:0").cookie(Cookie::generate()).start().await?;
+    /// let node = Node::member("here@127.0.0.1:0", Cookie::generate()).start().await?;
     /// node.handle_bidi_stream(SHOUT, |(), mut lines, mut shouts| async move {
     ///     while let Some(Ok(line)) = lines.next().await {
     ///         if shouts.send(line.to_uppercase()).await.is_err() {

@@ -39,7 +39,7 @@ type BoxError = Box<dyn std::error::Error + Send + Sync>;
 ///
 /// const DOUBLE: Method<u64, u64> = Method::new("double");
 ///
-/// let node = Node::builder("here@127.0.0.1:0").cookie(Cookie::generate()).start().await?;
+/// let node = Node::member("here@127.0.0.1:0", Cookie::generate()).start().await?;
 /// node.handle(DOUBLE, |n| async move { 2 * n })?;
 ///
 /// let client = MethodClient::new(&node, node.name(), DOUBLE);
@@ -180,8 +180,8 @@ impl Serve {
     /// }
     ///
     /// let cookie = Cookie::generate();
-    /// let shop = Node::builder("shop@127.0.0.1:0").cookie(cookie.clone()).start().await?;
-    /// let desk = Node::builder("desk@127.0.0.1:0").cookie(cookie).start().await?;
+    /// let shop = Node::member("shop@127.0.0.1:0", cookie.clone()).start().await?;
+    /// let desk = Node::member("desk@127.0.0.1:0", cookie).start().await?;
     ///
     /// // At most 64 handlers run at the same time. Without `load_shed`, further calls would wait.
     /// let middleware = ServiceBuilder::new().filter(authorize).load_shed().concurrency_limit(64);
