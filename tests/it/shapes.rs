@@ -11,8 +11,8 @@ mod topics;
 mod unencodable;
 mod versions;
 
-use distribute::{Message, Node};
-use kit::{World, retype, start_cluster};
+use distribute::{Config, Cookie, Message, Node};
+use kit::{World, ip, retype, start_cluster};
 
 /// Adds the derives of serde and of tests to each type, and `Message` to those with the attribute `message`.
 macro_rules! types {
@@ -45,8 +45,11 @@ async fn sent_strictly<W: Message, R: Message>(value: W) -> Result<R, String> {
 
 async fn strict_and_guessing() -> [Node; 2] {
     let world = World::new(34);
-    let strict = world.builder("a", 1).strict_names().config(Default::default());
-    start_cluster([strict, world.builder("b", 2)]).await.try_into().unwrap()
+    let cookie = Cookie::generate();
+    let strict = Node::member("a@10.0.0.1", cookie.clone()).network(&world.network.host(ip(1)));
+    // Neither method resets the strict names.
+    let strict = strict.config(Config::default()).configure(|config| *config = Config::default());
+    start_cluster([strict, world.builder("b", 2).cookie(cookie)]).await.try_into().unwrap()
 }
 
 async fn sent_between<W: Message, R: Message>(a: &Node, b: &Node, value: W) -> Result<R, String> {

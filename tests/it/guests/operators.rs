@@ -56,3 +56,13 @@ async fn gate_serves_no_inspection_by_default_and_exports_metrics() {
         [1.0, expiry.as_secs_f64()]
     );
 }
+
+#[tokio::test(start_paused = true)]
+async fn configure_keeps_the_preset_of_a_guest() {
+    let site = Site::start(1, 0).await;
+    let credential = credential("pump@site").call("a").issue(&site.cookie).unwrap();
+    let builder = site.guest_builder(&credential).join("10.0.0.1:4371");
+    let guest = builder.configure(|config| config.call_timeout = secs(77)).start().await.unwrap();
+    assert_eq!(guest.config().call_timeout, secs(77));
+    assert_eq!(guest.config().connection.liveness_timeout, secs(20));
+}
