@@ -25,6 +25,7 @@ mod scans;
 mod sqlite;
 mod transfer;
 
+use std::any::type_name;
 use std::future::ready;
 use std::sync::Arc;
 
@@ -50,6 +51,7 @@ use crate::BoxFuture;
 use crate::error::StoreError;
 pub use crate::error::TransferError;
 use crate::key::Key;
+use crate::warnings::warn_of_unchecked_saves;
 
 /// Size of the states in one load or save, in bytes, from which no more are added.
 pub const BATCH_SIZE: usize = 4 << 20;
@@ -91,7 +93,7 @@ pub trait Store: Send + Sync + 'static {
     /// method, so a store that wraps another one should forward it.
     ///
     /// The default calls `save`, and finds no conflicts. An entity can then overwrite state that it has not loaded: after
-    /// the restore of a backup, or after a load from a former primary of the database.
+    /// the restore of a backup, or after a load from a former primary of the database. It logs a warning once.
     fn save_checked(
         &self,
         kind: &str,
@@ -101,6 +103,7 @@ pub trait Store: Send + Sync + 'static {
             if checked::has_timers(writes) {
                 return Err(unsupported("save_checked"));
             }
+            warn_of_unchecked_saves(type_name::<Self>());
             self.save(kind, &checked::without_checks(writes)).await.map(checked::outcomes)
         }
     }

@@ -22,6 +22,7 @@ use crate::queue::outbox::Outbox;
 use crate::shards::inspection::KeyRequest;
 use crate::shards::{Phases, Served, Startup, StoredKind};
 use crate::store::DynStore;
+use crate::warnings::check_strict_names;
 use crate::{LONGEST, protocol};
 
 #[derive(Clone, Copy, Debug)]
@@ -95,6 +96,9 @@ pub struct Hosting {
 
 impl Hosting {
     pub(crate) fn new<E: Entity>(node: WeakNode, store: Arc<dyn DynStore>, slot: Arc<HostSlot>) -> Self {
+        if let Some(node) = node.upgrade() {
+            check_strict_names(&node);
+        }
         let kind = Kind::of::<E>();
         let settings = Settings::default();
         let stored = StoredKind { name: kind.name, version: kind.version, has_timers: kind.has_timers };

@@ -13,6 +13,7 @@ use super::name::SectionKey;
 use super::{Queue, QueueError};
 use crate::key::{Key, MAX_KEY_LEN};
 use crate::store::digest;
+use crate::warnings::check_strict_names;
 
 /// Maximum size of an encoded message without its header, in bytes.
 const MAX_BODY_SIZE: usize = 1 << 20;
@@ -129,6 +130,9 @@ impl Item {
     }
 
     fn new(key: Key, envelope: Envelope, node: Option<&Node>) -> Result<Self, QueueError> {
+        if let Some(node) = node {
+            check_strict_names(node);
+        }
         check_key(&key)?;
         let body = envelope.body().clone();
         let header = envelope.with_body(Bytes::new()).to_bytes();

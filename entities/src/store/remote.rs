@@ -23,6 +23,7 @@ use super::{
 };
 use crate::error::{StoreError, explain};
 use crate::key::{Key, MAX_KIND_LEN};
+use crate::warnings::warn_of_unchecked_saves;
 use crate::{BoxFuture, lock};
 
 /// Time limit for one operation. Hosts have shorter ones.
@@ -294,6 +295,7 @@ impl RemoteStore {
         if has_timers(writes) {
             return Err(unsupported("save_checked"));
         }
+        warn_of_unchecked_saves(self.server.as_str());
         self.save_states(kind, &without_checks(writes)).await.map(outcomes)
     }
 }

@@ -30,4 +30,5 @@ mod transfers;
 mod types;
 mod uncertain_saves;
 mod versions;
+mod warnings;
 mod watches;

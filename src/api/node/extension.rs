@@ -166,3 +166,9 @@ pub fn has_ended(node: &Node, member: &NodeId) -> bool {
 pub fn is_guest(node: &Node) -> bool {
     node.config().role == Role::Guest
 }
+
+/// Returns whether a node has [strict names](crate::node::NodeBuilder::strict_names).
+#[doc(hidden)]
+pub fn has_strict_names(node: &Node) -> bool {
+    node.config().strict_names
+}

@@ -1,0 +1,90 @@
+//! Warnings about missing protections of stored values.
+
+use std::any::type_name;
+use std::sync::Arc;
+
+use distribute::sim::Network;
+use distribute::{Bytes, Cookie, Node};
+use distribute_entities::store::{Change, Row, Store, Write};
+use distribute_entities::{Entities, Key, LocalOutbox, MemoryStore, Queue, Queues, StoreError};
+use kit::ip;
+use tracing::Level;
+
+use crate::cluster::Cluster;
+use crate::log::Log;
+
+const NOT_STRICT: &str = "node stores values without strict names";
+const UNCHECKED: &str = "store saves without a check for conflicts";
+const NUMBERS: Queue<u64> = Queue::new("numbers");
+
+async fn save_twice(node: &Node, store: impl Store) {
+    let logs = Entities::<Log>::new(node);
+    logs.host(store).await.unwrap();
+    logs.get("a").append(1).await.unwrap();
+    logs.get("a").append(2).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn each_writer_without_strict_names_warns_once() {
+    let (log, _guard) = kit::log::Log::capture(Level::WARN);
+    let cluster = Cluster::new().await;
+    let host = cluster.node(1).await;
+    save_twice(&host, MemoryStore::new()).await;
+
+    // The seed encodes no stored value.
+    cluster.logs.get("a").append(3).await.unwrap();
+    Queues::new(&cluster.seed).host(MemoryStore::new()).await.unwrap();
+
+    let sender = cluster.node(2).await;
+    for node in [&sender, &sender, &host] {
+        Queues::new(node).send(NUMBERS, "k", &1).await.unwrap();
+    }
+    let device = cluster.node(3).await;
+    let outbox = LocalOutbox::open(&device, MemoryStore::new()).await.unwrap();
+    outbox.send(NUMBERS, "k", &1).await.unwrap();
+
+    let warnings = log.with_message(NOT_STRICT);
+    let warned: Vec<_> = warnings.iter().map(|warning| warning.field("node")).collect();
+    assert_eq!(warned, [&host, &sender, &device].map(|node| node.name().as_str()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn member_with_a_complete_store_does_not_warn() {
+    let (log, _guard) = kit::log::Log::capture(Level::WARN);
+    let host = Network::new(1).host(ip(1));
+    let node = Node::member("a@10.0.0.1", Cookie::generate()).network(&host).start().await.unwrap();
+    save_twice(&node, Arc::new(MemoryStore::new())).await;
+    let queues = Queues::new(&node);
+    queues.host(MemoryStore::new()).await.unwrap();
+    queues.send(NUMBERS, "k", &1).await.unwrap();
+    assert!(log.lines().is_empty(), "{log:?}");
+}
+
+/// Does not forward `save_checked`. Only one test may use this type, because a process warns once.
+struct Wrapper(MemoryStore);
+
+impl Store for Wrapper {
+    async fn rows(&self, kind: &str, prefix: &str) -> Result<Vec<Row>, StoreError> {
+        self.0.rows(kind, prefix).await
+    }
+
+    async fn swap(&self, kind: &str, changes: &[Change]) -> Result<Vec<bool>, StoreError> {
+        self.0.swap(kind, changes).await
+    }
+
+    async fn load(&self, kind: &str, keys: &[Key]) -> Result<Vec<Option<Bytes>>, StoreError> {
+        self.0.load(kind, keys).await
+    }
+
+    async fn save(&self, kind: &str, writes: &[Write]) -> Result<Vec<bool>, StoreError> {
+        self.0.save(kind, writes).await
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn store_without_checked_saves_warns_once() {
+    let (log, _guard) = kit::log::Log::capture(Level::WARN);
+    let cluster = Cluster::new().await;
+    save_twice(&cluster.seed, Wrapper(MemoryStore::new())).await;
+    assert_eq!(log.only(UNCHECKED).field("store"), type_name::<Wrapper>());
+}
