@@ -7,5 +7,7 @@ pub(crate) mod coop;
 pub(crate) mod handoff;
 pub(crate) mod line;
 pub(crate) mod random;
+#[cfg(feature = "_recorders")]
+pub(crate) mod recorders;
 pub(crate) mod sync;
 pub(crate) mod tasks;

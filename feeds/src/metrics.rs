@@ -1,20 +1,21 @@
 //! Export to the `metrics` facade, with the labels `node` and `feed`.
 
+use distribute::__companion::{Counter, Labels, Unit, describe_counter, describe_gauge};
 use distribute::Node;
-use metrics::{Label, Unit};
 
 use crate::event::Gap;
 use crate::stats::PublisherStats;
 
-fn labels(node: &Node, feed: &str) -> Vec<Label> {
-    vec![Label::new("node", node.name().to_string()), Label::new("feed", feed.to_owned())]
+fn labels(node: &Node, feed: &str) -> Labels {
+    Labels::of_node(module_path!(), node.name().as_str()).with("feed", feed)
 }
 
 /// Records the highest values among a node's publishers of one feed.
 pub(crate) fn record_publishers(node: &Node, feed: &str, publishers: &[PublisherStats]) {
+    let labels = labels(node, feed);
     let record = |name: &'static str, unit, help: &'static str, value: fn(&PublisherStats) -> u64| {
-        metrics::describe_gauge!(name, unit, help);
-        metrics::gauge!(name, labels(node, feed)).set(publishers.iter().map(value).max().unwrap_or(0) as f64);
+        describe_gauge(name, unit, help);
+        labels.set_gauge(name, publishers.iter().map(value).max().unwrap_or(0) as f64);
     };
     let lag = |it: &PublisherStats| it.subscribers.iter().map(|subscriber| subscriber.lag).max().unwrap_or(0);
     record("distribute_feeds_lag", Unit::Count, "Publications by which the slowest subscriber is behind", lag);
@@ -26,17 +27,14 @@ pub(crate) fn record_publishers(node: &Node, feed: &str, publishers: &[Publisher
 const REASONS: [&str; 4] = ["overrun", "undecodable", "publisher_lost", "reconnected"];
 
 /// The counters of gaps. They exist before the first gap, so that it shows as an increase.
-pub(crate) struct Gaps([metrics::Counter; REASONS.len()]);
+pub(crate) struct Gaps([Counter; REASONS.len()]);
 
 impl Gaps {
     pub(crate) fn new(node: &Node, feed: &str) -> Self {
         const NAME: &str = "distribute_feeds_gaps_total";
-        metrics::describe_counter!(NAME, Unit::Count, "Gaps that subscriptions have received");
-        Self(
-            REASONS.map(|reason| {
-                metrics::counter!(NAME, [labels(node, feed), vec![Label::new("reason", reason)]].concat())
-            }),
-        )
+        describe_counter(NAME, Unit::Count, "Gaps that subscriptions have received");
+        let labels = labels(node, feed);
+        Self(REASONS.map(|reason| labels.with("reason", reason).counter(NAME)))
     }
 
     pub(crate) fn count(&self, gap: &Gap) {

@@ -54,7 +54,8 @@ use crate::wire::{Capability, DecodeFailure};
 ///
 /// # The `metrics` facade
 /// With the feature `metrics`, a node publishes these metrics to the [recorder](https://docs.rs/metrics) of the process
-/// every 5 seconds and once more when it stops. Each has the label `node` with the name of the node:
+/// every 5 seconds and once more when it stops. The recorder may be of `metrics` 0.24 or 0.25.
+/// Each metric has the label `node` with the name of the node:
 ///
 /// | name | kind | what |
 /// |---|---|---|

@@ -88,12 +88,15 @@ impl Subject {
 
     #[cfg(feature = "metrics")]
     fn count(&self, node: &distribute::NodeName, jobs: u64) {
+        use distribute::__companion::{Labels, Unit, describe_counter};
+
         let (name, help) = match self.loss {
             Loss::Dropped => ("distribute_queues_dropped_runs_total", "Handlers that this worker has dropped"),
             Loss::Repeated => ("distribute_queues_repeated_runs_total", "Runs without a result that this host repeats"),
         };
-        let labels = [("node", node.to_string()), ("queue", self.queue.clone()), ("consumer", self.consumer.clone())];
-        metrics::describe_counter!(name, metrics::Unit::Count, help);
-        metrics::counter!(name, &labels).increment(jobs);
+        let labels =
+            Labels::of_node(module_path!(), node.as_str()).with("queue", &self.queue).with("consumer", &self.consumer);
+        describe_counter(name, Unit::Count, help);
+        labels.counter(name).increment(jobs);
     }
 }

@@ -1,6 +1,6 @@
 //! Export of the statistics of a host to the `metrics` facade.
 
-use metrics::{Label, Unit};
+use distribute::__companion::{Labels, Unit, describe_counter, describe_gauge};
 
 use super::{HostCounters, HostStats, TimerStats};
 
@@ -8,7 +8,7 @@ impl HostStats {
     /// Publishes the metrics `distribute_entities_*` to the recorder of the `metrics` facade, with the labels `node` and
     /// `kind`. A host does this every 5 seconds, and once more when it stops.
     pub fn record(&self) {
-        let labels = vec![Label::new("node", self.node.name().to_string()), Label::new("kind", self.kind.clone())];
+        let labels = Labels::of_node(module_path!(), self.node.name().as_str()).with("kind", &self.kind);
         let gauges = [
             ("lease_seconds", Unit::Seconds, "Remaining time of the lease", self.lease.as_secs_f64()),
             ("shards", Unit::Count, "Shards that the host serves", self.shards as f64),
@@ -32,8 +32,8 @@ impl HostStats {
         ];
         for (name, unit, help, value) in gauges {
             let name = format!("distribute_entities_{name}");
-            metrics::describe_gauge!(name.clone(), unit, help);
-            metrics::gauge!(name, labels.clone()).set(value);
+            describe_gauge(&name, unit, help);
+            labels.set_gauge(&name, value);
         }
         if let Some(timers) = &self.timers {
             timers.record(&labels);
@@ -43,8 +43,8 @@ impl HostStats {
                 let HostCounters { $($field),* } = self.counters;
                 $(
                     let name = concat!("distribute_entities_", stringify!($field), "_total");
-                    metrics::describe_counter!(name, Unit::Count, $help);
-                    metrics::counter!(name, labels.clone()).absolute($field);
+                    describe_counter(name, Unit::Count, $help);
+                    labels.counter(name).absolute($field);
                 )*
             };
         }
@@ -68,18 +68,18 @@ impl HostStats {
 }
 
 impl TimerStats {
-    fn record(&self, labels: &[Label]) {
+    fn record(&self, labels: &Labels) {
         let name = "distribute_entities_timer_delay_seconds";
         let delay = self.oldest_overdue.as_ref().map_or(0.0, |(_, delay)| delay.as_secs_f64());
-        metrics::describe_gauge!(name, Unit::Seconds, "Delay of the oldest overdue timer");
-        metrics::gauge!(name, labels.to_vec()).set(delay);
+        describe_gauge(name, Unit::Seconds, "Delay of the oldest overdue timer");
+        labels.set_gauge(name, delay);
         let counters = [
             ("distribute_entities_timer_runs_total", "Runs of timers", self.runs),
             ("distribute_entities_timer_failures_total", "Runs of timers that must be repeated", self.failures),
         ];
         for (name, help, value) in counters {
-            metrics::describe_counter!(name, Unit::Count, help);
-            metrics::counter!(name, labels.to_vec()).absolute(value);
+            describe_counter(name, Unit::Count, help);
+            labels.counter(name).absolute(value);
         }
     }
 }

@@ -143,11 +143,12 @@ pub(super) fn register(gate: &Node, member: &Node) {
 #[cfg(feature = "metrics")]
 async fn publish_metrics(gate: Arc<Shared>) {
     use crate::api::stats::metrics::PUBLISH_INTERVAL;
+    use crate::util::recorders::Labels;
 
     while !gate.has_stopped() {
         let _ = tokio::time::timeout(PUBLISH_INTERVAL, gate.stopped()).await;
         let stats = of_gate(&gate);
-        let node = stats.name.to_string();
+        let labels = Labels::of_node(module_path!(), stats.name.as_str());
         let expiry = stats.earliest_expiry.and_then(|time| time.duration_since(SystemTime::UNIX_EPOCH).ok());
         let gauges = [
             ("distribute_guests", stats.guests as f64),
@@ -155,11 +156,10 @@ async fn publish_metrics(gate: Arc<Shared>) {
             ("distribute_guests_revocations_outdated", stats.revocations_error.is_some().into()),
         ];
         for (name, value) in gauges {
-            metrics::gauge!(name, "node" => node.clone()).set(value);
+            labels.set_gauge(name, value);
         }
         for (cause, count) in stats.refusals {
-            metrics::counter!("distribute_guests_refusals_total", "node" => node.clone(), "cause" => cause)
-                .absolute(count);
+            labels.with("cause", &cause).counter("distribute_guests_refusals_total").absolute(count);
         }
     }
 }

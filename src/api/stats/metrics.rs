@@ -6,12 +6,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use metrics::{Label, Unit};
-
 use super::NodeStats;
 use super::table::{METRICS, Value};
 use crate::shared::Shared;
 use crate::shared::method_stats::MethodStats;
+use crate::util::recorders::{Labels, Unit, describe_counter, describe_gauge, describe_histogram};
 
 /// Interval between publications.
 pub(crate) const PUBLISH_INTERVAL: Duration = Duration::from_secs(5);
@@ -45,27 +44,25 @@ impl NodeStats {
     pub fn record(&self) {
         // Describe the metrics each time, because the recorder may have been installed since the last publication.
         describe();
-        let node = self.id.name().to_string();
+        let labels = Labels::of_node(module_path!(), self.id.name().as_str());
         for (name, _, value) in METRICS {
             match value {
-                Value::Counter(value) => metrics::counter!(*name, "node" => node.clone()).absolute(value(self)),
-                Value::Gauge(value) => metrics::gauge!(*name, "node" => node.clone()).set(value(self)),
+                Value::Counter(value) => labels.counter(name).absolute(value(self)),
+                Value::Gauge(value) => labels.set_gauge(name, value(self)),
             }
         }
         for method in &self.methods {
-            record_method(&node, method);
+            record_method(&labels, method);
         }
-        let rtt = metrics::histogram!(RTT, "node" => node);
-        for connection in self.peers.iter().filter_map(|peer| peer.connection) {
-            rtt.record(connection.rtt);
-        }
+        let connections = self.peers.iter().filter_map(|peer| peer.connection);
+        labels.add_samples(RTT, connections.map(|connection| connection.rtt.as_secs_f64()));
     }
 }
 
-fn record_method(node: &str, method: &MethodStats) {
-    let labels = vec![Label::new("node", node.to_owned()), Label::new("method", method.name.clone())];
-    metrics::counter!(METHOD_CALLS, labels.clone()).absolute(method.calls);
-    metrics::counter!(METHOD_FAILURES, labels.clone()).absolute(method.failures);
+fn record_method(node: &Labels, method: &MethodStats) {
+    let labels = node.with("method", &method.name);
+    labels.counter(METHOD_CALLS).absolute(method.calls);
+    labels.counter(METHOD_FAILURES).absolute(method.failures);
     let count = method.latency.count();
     if count == 0 {
         return;
@@ -73,7 +70,7 @@ fn record_method(node: &str, method: &MethodStats) {
     let limits = (4..=24).map(|bits| Duration::from_micros(1 << bits));
     let buckets = limits.map(|limit| ((limit.as_micros() as f64 / 1e6).to_string(), method.latency.count_below(limit)));
     for (limit, count) in buckets.chain([("+Inf".to_owned(), count)]) {
-        metrics::counter!(METHOD_DURATIONS, [&labels[..], &[Label::new("le", limit)]].concat()).absolute(count);
+        labels.with("le", &limit).counter(METHOD_DURATIONS).absolute(count);
     }
 }
 
@@ -93,14 +90,14 @@ pub(crate) async fn publish(shared: Arc<Shared>) {
 fn describe() {
     for (name, help, value) in METRICS {
         match value {
-            Value::Counter(_) => metrics::describe_counter!(*name, unit(name), *help),
-            Value::Gauge(_) => metrics::describe_gauge!(*name, unit(name), *help),
+            Value::Counter(_) => describe_counter(name, unit(name), help),
+            Value::Gauge(_) => describe_gauge(name, unit(name), help),
         }
     }
     for (name, help) in METHOD_COUNTERS {
-        metrics::describe_counter!(name, Unit::Count, help);
+        describe_counter(name, Unit::Count, help);
     }
-    metrics::describe_histogram!(RTT, Unit::Seconds, "Smoothed round-trip times of connections");
+    describe_histogram(RTT, Unit::Seconds, "Smoothed round-trip times of connections");
 }
 
 #[cfg(test)]

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use distribute::__companion::{Labels, Unit, describe_gauge};
 use distribute::NodeName;
-use metrics::{Label, Unit};
 use tokio::time::timeout;
 
 use super::Server;
@@ -37,13 +37,13 @@ fn only_names(stats: &QueueStats) -> QueueStats {
 }
 
 fn record(node: &NodeName, queue: &QueueStats) {
-    let labels = [Label::new("node", node.to_string()), Label::new("queue", queue.name.clone())];
+    let labels = Labels::of_node(module_path!(), node.as_str()).with("queue", &queue.name);
     set(&labels, "size_bytes", Unit::Bytes, "Size that counts towards the limit", queue.size as f64);
     set(&labels, "delayed", Unit::Count, "Messages whose delay has not ended", queue.delayed as f64);
     set(&labels, "full", Unit::Count, "1 if the queue refuses some keys", queue.is_full.into());
     set(&labels, "stopped", Unit::Count, "1 if a part of the queue is unreadable", queue.error.is_some().into());
     for (name, consumer) in &queue.consumers {
-        let labels = [&labels[..], &[Label::new("consumer", name.clone())]].concat();
+        let labels = labels.with("consumer", name);
         let age = consumer.oldest_age.unwrap_or_default().as_secs_f64();
         set(
             &labels,
@@ -59,8 +59,8 @@ fn record(node: &NodeName, queue: &QueueStats) {
     }
 }
 
-fn set(labels: &[Label], name: &str, unit: Unit, help: &'static str, value: f64) {
+fn set(labels: &Labels, name: &str, unit: Unit, help: &'static str, value: f64) {
     let name = format!("distribute_queues_{name}");
-    metrics::describe_gauge!(name.clone(), unit, help);
-    metrics::gauge!(name, labels.to_vec()).set(value);
+    describe_gauge(&name, unit, help);
+    labels.set_gauge(&name, value);
 }
