@@ -15,6 +15,7 @@ env:
   CARGO_TERM_COLOR: always
 
 jobs:
+  # `run` and `long` pin the compiler with which the limits in benches/weight.py and benches/messages/limits.rs were measured.
   run:
     runs-on: ubuntu-latest
     timeout-minutes: 60
@@ -22,7 +23,7 @@ jobs:
       - uses: actions/checkout@v4
         with:
           fetch-depth: 0 # contains the released commits
-      - uses: dtolnay/rust-toolchain@stable
+      - uses: dtolnay/rust-toolchain@1.95.0
         with:
           components: clippy, rustfmt
       # Ubuntu gives users no rights in their own namespaces, and does not let them load the modules for bridges and NATs.
@@ -42,7 +43,7 @@ jobs:
       - uses: actions/checkout@v4
         with:
           fetch-depth: 0
-      - uses: dtolnay/rust-toolchain@stable
+      - uses: dtolnay/rust-toolchain@1.95.0
       - name: Allow network namespaces
         run: |
           sudo sysctl --write kernel.apparmor_restrict_unprivileged_userns=0
