@@ -1,7 +1,6 @@
-//! Elections: one leader is frozen, another is killed. The counters are candidates; the coordinator votes and stores
+//! Elections: one leader is frozen, another is killed. The replicas vote, and the coordinator stores
 //! the writes of the leaders.
 
-use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -9,27 +8,25 @@ use distribute::election::{Fence, FencingToken, Voters};
 use distribute::{Method, Node, NodeName};
 use tokio::sync::watch;
 
-use super::{COUNTERS, Counter, Result, TIMEOUT, launch, within};
+use crate::cluster::{Cluster, Replica};
+use crate::output::seconds;
+use crate::{Result, messages, within};
 
-/// Makes a counter a candidate in the election with the given voters.
+/// Time between repeated calls.
+const PAUSE: Duration = Duration::from_millis(10);
+
+/// Makes a replica a candidate in the election with the given voters.
 const CAMPAIGN: Method<Vec<NodeName>, Result<(), String>> = Method::new("tour.campaign");
 
 /// Writes as a leader. Returns false if the token is stale.
 const WRITE: Method<(NodeName, FencingToken), bool> = Method::new("tour.write");
 
-/// Returns the directory in which a node of the tour stores its votes, next to the cookie file.
-pub(super) fn votes(cookie_file: &Path, node: &str) -> Result<PathBuf> {
-    let local = node.split('@').next().unwrap_or_default();
-    let directory = cookie_file.with_file_name(format!("votes-of-{local}"));
-    std::fs::create_dir_all(&directory)?;
-    Ok(directory)
-}
-
-/// Serves the method that makes this counter a candidate.
-pub(super) fn serve_campaign(node: &Node, coordinator: NodeName) -> Result<()> {
+/// Serves the method that makes this replica a candidate.
+pub(super) fn serve(node: &Node, coordinator: NodeName) -> Result<()> {
     let own = node.clone();
     node.handle(CAMPAIGN, move |voters: Vec<NodeName>| {
-        let (node, coordinator) = (own.clone(), coordinator.clone());
+        let node = own.clone();
+        let coordinator = coordinator.clone();
         async move {
             let election = node.election("writer", Voters::new(1, &voters)).await.map_err(|error| error.to_string())?;
             tokio::spawn(async move {
@@ -47,7 +44,7 @@ pub(super) fn serve_campaign(node: &Node, coordinator: NodeName) -> Result<()> {
 /// Writes until a write is rejected. The task never checks the lease, so only the fencing token can stop it.
 async fn write_until_rejected(node: Node, coordinator: NodeName, token: FencingToken) {
     while !matches!(node.call(&coordinator, WRITE, (node.name().clone(), token)).await, Ok(false)) {
-        tokio::time::sleep(Duration::from_millis(10)).await;
+        tokio::time::sleep(PAUSE).await;
     }
 }
 
@@ -59,9 +56,11 @@ struct Written {
     rejected: Vec<FencingToken>,
 }
 
-pub(super) async fn fail_leaders(node: &Node, counters: &mut [Counter], cookie_file: &str) -> Result<()> {
+pub(super) async fn fail_leaders(cluster: &mut Cluster) -> Result<()> {
+    let node = cluster.node.clone();
     let written = Arc::new(watch::Sender::new(Written::default()));
-    let (fence, log) = (Mutex::new(Fence::default()), written.clone());
+    let fence = Mutex::new(Fence::default());
+    let log = written.clone();
     node.handle(WRITE, move |(by, token)| {
         let is_accepted = fence.lock().is_ok_and(|mut fence| fence.check(token).is_ok());
         log.send_if_modified(|written| {
@@ -76,26 +75,23 @@ pub(super) async fn fail_leaders(node: &Node, counters: &mut [Counter], cookie_f
         std::future::ready(is_accepted)
     })?;
     let mut written = written.subscribe();
-    let voters: Vec<_> =
-        std::iter::once(node.name()).chain(counters.iter().map(|counter| &counter.node)).cloned().collect();
-    node.election("writer", Voters::new(1, &voters)).await?;
-    for counter in &*counters {
-        node.call(&counter.node, CAMPAIGN, voters.clone()).await??;
+    let voters = cluster.replica_names();
+    for voter in &voters {
+        node.call(voter, CAMPAIGN, voters.clone()).await??;
     }
-    let began = Instant::now();
-    let (first, leader, at) = next_leader(&mut written, None).await?;
-    say!("{} leads with token {first}, {} after all three had begun to vote.", leader.local(), seconds(at - began));
+    let (first, leader, _) = next_leader(&mut written, None).await?;
+    say!("The replicas elect {}, which writes with the fencing token {first}.", leader.local());
 
     let (second, successor) = if cfg!(unix) {
-        freeze(&counters[index_of(counters, &leader)?], first, &mut written).await?
+        freeze(&cluster.replicas[index_of(&voters, &leader)?], first, &mut written).await?
     } else {
         say!("This system has no SIGSTOP, so no leader is frozen.");
         (first, leader)
     };
 
-    let at = index_of(counters, &successor)?;
+    let index = index_of(&voters, &successor)?;
     let began = Instant::now();
-    counters[at].process.kill().await?;
+    cluster.replicas[index].process.kill().await?;
     let (third, last, elected) = next_leader(&mut written, Some(second)).await?;
     say!(
         "{} is killed: {} leads with token {third} after {}.",
@@ -103,63 +99,44 @@ pub(super) async fn fail_leaders(node: &Node, counters: &mut [Counter], cookie_f
         last.local(),
         seconds(elected - began)
     );
-    let counter = &mut counters[at];
-    let name = COUNTERS.name(counter.node.local())?;
-    (counter.process, _) =
-        launch::<NodeName>(&["--counter", counter.node.as_str(), cookie_file, node.name().as_str()]).await?;
-    within("restarting the counter", TIMEOUT, async {
-        // Calls may fail until the session with the previous generation has ended.
-        while node.call(&counter.node, CAMPAIGN, voters.clone()).await.is_err() {}
-        Ok(())
+    cluster.restart(index).await?;
+    within("restarting the replica", async {
+        // Calls may fail until the session with the previous generation has ended, and the new one serves the method.
+        while node.call(&successor, CAMPAIGN, voters.clone()).await.is_err() {
+            tokio::time::sleep(PAUSE).await;
+        }
     })
     .await?;
-    counter.words = node.registry().wait_for(name).timeout(TIMEOUT).await?;
-    say!("It has restarted with its stored vote. Meanwhile, the other two voters were a majority.");
+    messages::find(&node, &successor).await?;
+    say!("{} restarts with its stored vote.", successor.local());
     Ok(())
 }
 
 /// Stops the process of the leader until it has a successor. Returns the token and the node of that one.
 async fn freeze(
-    leader: &Counter,
+    leader: &Replica,
     first: FencingToken,
     written: &mut watch::Receiver<Written>,
 ) -> Result<(FencingToken, NodeName)> {
     leader.process.signal("STOP")?;
     let began = Instant::now();
     let (second, successor, elected) = next_leader(written, Some(first)).await?;
-    say!(
-        "Its process is stopped (SIGSTOP): {} leads with token {second} after {}.",
-        successor.local(),
-        seconds(elected - began)
-    );
+    say!("It is frozen (SIGSTOP): {} leads with token {second} after {}.", successor.local(), seconds(elected - began));
     leader.process.signal("CONT")?;
-    within("the write of the first leader", TIMEOUT, async {
-        written.wait_for(|written| written.rejected.contains(&first)).await?;
-        Ok(())
-    })
-    .await?;
+    within("the write of the first leader", written.wait_for(|written| written.rejected.contains(&first))).await??;
     say!("The old leader resumes and writes. The coordinator has seen {second}, so it rejects {first}.");
     Ok((second, successor))
 }
 
-fn index_of(counters: &[Counter], node: &NodeName) -> Result<usize> {
-    counters.iter().position(|counter| counter.node == *node).ok_or_else(|| format!("{node} is no counter").into())
+fn index_of(voters: &[NodeName], leader: &NodeName) -> Result<usize> {
+    voters.iter().position(|voter| voter == leader).ok_or_else(|| format!("{leader} is no voter").into())
 }
 
 async fn next_leader(
     written: &mut watch::Receiver<Written>,
     after: Option<FencingToken>,
 ) -> Result<(FencingToken, NodeName, Instant)> {
-    within("the election", TIMEOUT, async {
-        let is_next = |written: &Written| {
-            written.last.as_ref().is_some_and(|(token, ..)| after.is_none_or(|after| *token > after))
-        };
-        let written = written.wait_for(is_next).await?;
-        written.last.clone().ok_or_else(|| "there is no leader".into())
-    })
-    .await
-}
-
-fn seconds(time: Duration) -> String {
-    format!("{:.1} s", time.as_secs_f64())
+    let is_next = |written: &Written| written.last.as_ref().is_some_and(|(token, ..)| Some(*token) > after);
+    let written = within("the election", written.wait_for(is_next)).await??;
+    written.last.clone().ok_or_else(|| "there is no leader".into())
 }

@@ -3,12 +3,11 @@
 use std::io::Write;
 use std::process::Stdio;
 
-use serde::Serialize;
-use serde::de::DeserializeOwned;
+use distribute::NodeName;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader};
 use tokio::process::{Child, ChildStdin, Command};
 
-use super::{Result, TIMEOUT, within};
+use crate::{Result, within};
 
 /// A child process that exits when its standard input ends.
 pub(super) struct Process {
@@ -28,39 +27,40 @@ impl Process {
     }
 
     pub(super) async fn kill(&mut self) -> Result<()> {
-        within("the end of a process", TIMEOUT, async { Ok(self.child.kill().await?) }).await
+        Ok(within("the end of a process", self.child.kill()).await??)
     }
 
     pub(super) async fn stop(&mut self) -> Result<()> {
         drop(self.input.take());
-        let status = within("the end of a process", TIMEOUT, async { Ok(self.child.wait().await?) }).await?;
+        let status = within("the end of a process", self.child.wait()).await??;
         if status.success() { Ok(()) } else { Err(format!("process {} ended with {status}", self.id).into()) }
     }
 }
 
-/// Starts this program in another role, and reads the line that it prints.
-pub(super) async fn launch<T: DeserializeOwned>(arguments: &[&str]) -> Result<(Process, T)> {
+/// Starts this program in another role, and reads the name of its node.
+pub(super) async fn launch(arguments: &[&str]) -> Result<(Process, NodeName)> {
     let mut child = Command::new(std::env::current_exe()?)
         .args(arguments)
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .kill_on_drop(true)
         .spawn()?;
-    let (input, output) = (child.stdin.take(), child.stdout.take().ok_or("a child has no output")?);
+    let input = child.stdin.take();
+    let output = child.stdout.take().ok_or("a child has no output")?;
     let id = child.id().unwrap_or_default();
     let mut line = String::new();
     let mut output = BufReader::new(output);
-    within("starting a process", TIMEOUT, async { Ok(output.read_line(&mut line).await?) }).await?;
+    within("starting a process", output.read_line(&mut line)).await??;
     if line.is_empty() {
         return Err(format!("process {id} ended before it was ready").into());
     }
-    Ok((Process { child, input, id }, serde_json::from_str(&line)?))
+    Ok((Process { child, input, id }, line.trim_end().parse()?))
 }
 
 /// Prints the line that [`launch`] reads.
-pub(super) fn report(value: &impl Serialize) -> Result<()> {
+pub(super) fn report(node: &NodeName) -> Result<()> {
     let mut output = std::io::stdout();
-    writeln!(output, "{}", serde_json::to_string(value)?)?;
+    writeln!(output, "{node}")?;
     Ok(output.flush()?)
 }
 
