@@ -8,6 +8,8 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 
+const PACKAGES: [&str; 4] = [".", "entities", "feeds", "http"];
+
 /// Types whose methods the guide names.
 const TYPES: [&str; 2] = ["Node", "NodeBuilder"];
 
@@ -33,9 +35,9 @@ fn guide_names_public_modules_and_node_methods() {
 /// A chapter that no `lib.rs` includes has untested examples.
 #[test]
 fn every_chapter_is_listed_and_compiled() {
-    let read = |path| fs::read_to_string(root().join(path)).unwrap();
-    let (summary, lib) =
-        (read("docs/guide/SUMMARY.md"), read("src/lib.rs") + &read("entities/src/lib.rs") + &read("feeds/src/lib.rs"));
+    let read = |path: &str| fs::read_to_string(root().join(path)).unwrap();
+    let summary = read("docs/guide/SUMMARY.md");
+    let lib = PACKAGES.map(|package| read(&format!("{package}/src/lib.rs"))).concat();
     let files = fs::read_dir(root().join("docs/guide")).unwrap();
     let files = files.map(|file| file.unwrap().file_name().into_string().unwrap());
     for chapter in files.filter(|file| file.ends_with(".md") && file != "SUMMARY.md") {
@@ -48,7 +50,7 @@ fn every_chapter_is_listed_and_compiled() {
 #[test]
 fn documented_nodes_have_strict_names() {
     let mut documents = texts_below(&root().join("docs"), "md");
-    for package in [".", "entities", "feeds"].map(|package| root().join(package)) {
+    for package in PACKAGES.map(|package| root().join(package)) {
         documents.push(fs::read_to_string(package.join("README.md")).unwrap());
         documents.extend(texts_below(&package.join("src"), "rs").iter().map(|source| doc_comments(source)));
     }
