@@ -64,6 +64,7 @@ pub use crate::webhook::{JobBody, webhook};
 /// ```js
 #[doc = include_str!("bridge.js")]
 /// ```
+#[allow(clippy::unused_async, reason = "a handler is an async function")]
 pub async fn javascript() -> impl IntoResponse {
     ([(CONTENT_TYPE, "text/javascript; charset=utf-8")], include_str!("bridge.js"))
 }
