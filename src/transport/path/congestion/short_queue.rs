@@ -18,6 +18,10 @@ const MIN_PACKETS: u64 = 16;
 const MIN_RATE_SHARE: f64 = 0.875;
 const SLOW_ROUNDS: u8 = 3;
 
+/// The limit grows by at least this share times the number of rounds with a short queue. If the route has become longer, the
+/// RTT may stay just below the target although the queue is empty.
+const MIN_STEP: f64 = 0.005;
+
 /// Number of rounds for which the limit is lifted.
 const LIFTED_ROUNDS: u16 = 256;
 
@@ -31,6 +35,7 @@ pub(super) enum ShortQueue {
         /// The limit at the best rate.
         best: u64,
         slow_rounds: u8,
+        short_rounds: u8,
     },
     Lifted {
         rounds: u16,
@@ -58,16 +63,23 @@ impl ShortQueue {
                 let lowest = (MIN_RATE_SHARE * best as f64) as u64;
                 match if fitting < lowest { slow_rounds + 1 } else { 0 } {
                     SLOW_ROUNDS => Self::Lifted { rounds: LIFTED_ROUNDS },
-                    slow_rounds => Self::Limited { limit: fitting.max(lowest), best: best.max(fitting), slow_rounds },
+                    slow_rounds => Self::Limited {
+                        limit: fitting.max(lowest),
+                        best: best.max(fitting),
+                        slow_rounds,
+                        short_rounds: 0,
+                    },
                 }
             }
-            Self::Limited { limit, best, .. } if limit < window => {
+            Self::Limited { limit, best, short_rounds, .. } if limit < window => {
                 // A change shows only in the round after the next one, so each round makes half of it.
                 let growth = target.div_duration_f64(least_rtt).sqrt();
-                Self::Limited { limit: (limit as f64 * growth) as u64, best, slow_rounds: 0 }
+                let growth = growth.max(1.0 + MIN_STEP * f64::from(short_rounds));
+                let short_rounds = short_rounds.saturating_add(1);
+                Self::Limited { limit: (limit as f64 * growth) as u64, best, slow_rounds: 0, short_rounds }
             }
             _ if is_long && fitting >= MIN_PACKETS * mtu => {
-                Self::Limited { limit: fitting, best: fitting, slow_rounds: 0 }
+                Self::Limited { limit: fitting, best: fitting, slow_rounds: 0, short_rounds: 0 }
             }
             _ => Self::Unlimited,
         };
@@ -107,6 +119,13 @@ mod tests {
         let mut queue = limited();
         let limits = [(); 9].map(|()| round(&mut queue, 200, [40, 40], true));
         assert_eq!([limits[0], limits[8]], [Some(219), None]);
+    }
+
+    #[test]
+    fn limit_grows_and_ends_if_the_rtt_stays_at_the_target() {
+        let mut queue = limited();
+        let limits = [(); 19].map(|()| round(&mut queue, 200, [40, 48], true));
+        assert_eq!([limits[0], limits[2], limits[18]], [Some(200), Some(203), None]);
     }
 
     #[test]
