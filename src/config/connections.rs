@@ -229,7 +229,7 @@ impl RelayConfig {
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum CongestionControl {
-    /// CUBIC that does not take a loss of up to 2 % for congestion, unless the path has a standing queue. This is the
+    /// CUBIC that does not take random loss of up to 3 % for congestion, unless the path has a standing queue. This is the
     /// default. `docs/benchmarks.md` has its rates on lossy paths.
     ///
     /// It shares a congested path with TCP about equally, and gets less on a long one. Behind a rate limit that drops

@@ -118,6 +118,35 @@ async fn transfer_beside_calls_keeps_its_share_against_plain_cubic() {
     assert!((0.67..1.5).contains(&ratio), "{ratio}");
 }
 
+/// Runs a transfer beside calls on each path in turn, for 3 s. Returns its share of the last one.
+async fn share_after_changes(paths: &[Conditions]) -> f64 {
+    let world = world(&paths[0]);
+    let (mut transfer, from, to) = start_flow(&world, 1, CongestionControl::LossTolerant, Load::Stream).await;
+    let mut share = 0.0;
+    for path in paths {
+        world.network.set_conditions(path.clone());
+        let before = transfer.received();
+        call_for(&from, &to, secs(3)).await;
+        share = (transfer.received() - before) as f64 / (3 * path.bandwidth.unwrap()) as f64;
+    }
+    kit::print_measurement(format!("{share:.2} of the changed path"));
+    share
+}
+
+#[tokio::test(start_paused = true)]
+#[cfg(feature = "slow")]
+async fn transfer_keeps_its_rate_when_a_lossy_route_becomes_longer() {
+    let paths = [40, 80].map(|rtt| path(16, millis(rtt)).loss(0.01));
+    assert!(share_after_changes(&paths).await > 0.5);
+}
+
+#[tokio::test(start_paused = true)]
+#[cfg(feature = "slow")]
+async fn transfer_beside_calls_speeds_up_on_a_slightly_longer_route() {
+    let paths = [(5, 100), (5, 118), (16, 118), (16, 118)].map(|(mbit, rtt)| path(mbit, millis(rtt)).queue(200_000));
+    assert!(share_after_changes(&paths).await > 0.8);
+}
+
 /// Asserts the share of the path that a transfer has with each seed, after its start.
 async fn assert_share_with_each_seed(path: &Conditions, seeds: Range<u64>, min_share: f64) {
     for seed in kit::test_env::seeds(seeds) {

@@ -25,6 +25,10 @@ const JITTER_GAIN: f64 = 1.0 / 16.0;
 /// The minimum RTT is that of the current and the previous period, so it follows a changed route.
 const PERIOD: Duration = Duration::from_millis(2500);
 
+/// A longer route looks like a queue, but does not shrink when the sender slows down. An RTT that stays the same until a round
+/// has only this share of the data becomes the minimum at once.
+const PLATEAU_SHARE: f64 = 0.5;
+
 /// Loss is heavy once it exceeds the [`Tolerance`] by this number of packets.
 const LOSS_SLACK: f64 = 8.0;
 
@@ -61,6 +65,13 @@ impl Round {
     }
 }
 
+/// First of the consecutive rounds that seem to have the same queue.
+#[derive(Clone, Copy, Debug)]
+struct Plateau {
+    acked: f64,
+    least_rtt: Duration,
+}
+
 /// Result of a round.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct RoundEnd {
@@ -93,6 +104,7 @@ pub(super) struct Floor {
     /// Of the current and the previous period.
     min_rtts: [Duration; 2],
     period_start: Instant,
+    plateau: Option<Plateau>,
     /// Mean difference between the RTTs of consecutive ACK frames, in seconds. A queue changes little between them.
     jitter: f64,
     last_rtt: Option<Duration>,
@@ -114,6 +126,7 @@ impl Floor {
             clean: 0.0,
             min_rtts: [Duration::MAX; 2],
             period_start: now,
+            plateau: None,
             jitter: 0.0,
             last_rtt: None,
         }
@@ -165,7 +178,8 @@ impl Floor {
         let min_rtt = self.min_rtts[0].min(self.min_rtts[1]).as_secs_f64();
         let packets = QUEUE_PACKETS * self.mtu / round.acked * rtt;
         let jitter = (QUEUE_JITTERS * self.jitter).min(MAX_JITTER_SHARE * min_rtt);
-        let has_queue = rtt - min_rtt > (QUEUE_SHARE * min_rtt).max(QUEUE_SECONDS).max(packets).max(jitter);
+        let noise = (QUEUE_SHARE * min_rtt).max(QUEUE_SECONDS).max(jitter);
+        let has_queue = rtt - min_rtt > noise.max(packets);
         self.has_overflowed |= has_queue && round.has_loss;
         if (has_queue && round.has_loss) || self.clean > FORGET_PACKETS * self.mtu {
             self.evidence = 0;
@@ -188,8 +202,24 @@ impl Floor {
             // A sender that does not use its window does not raise it.
             self.window = self.window.max((self.window * (1.0 + step) + self.mtu).min(2.0 * round.acked));
         }
+        match has_queue {
+            true => self.follow_longer_route(round, noise),
+            false => self.plateau = None,
+        }
         let duration = now.saturating_duration_since(round.start);
         RoundEnd { delivered: round.acked as u64, has_queue, least_rtt: round.least_rtt, duration }
+    }
+
+    /// Restores the floor if the queue of this round turns out to be a longer route. `noise` is in seconds.
+    fn follow_longer_route(&mut self, round: Round, noise: f64) {
+        let Round { acked, least_rtt, .. } = round;
+        self.plateau.take_if(|plateau| plateau.least_rtt.abs_diff(least_rtt).as_secs_f64() > noise);
+        let plateau = self.plateau.get_or_insert(Plateau { acked, least_rtt });
+        if acked <= PLATEAU_SHARE * plateau.acked {
+            self.window = self.window.max(plateau.acked);
+            self.min_rtts = [least_rtt; 2];
+            self.plateau = None;
+        }
     }
 
     /// Records lost bytes, or an ECN mark if there are none. `sent` is the time of the newest affected packet.
@@ -202,7 +232,8 @@ impl Floor {
         self.excess_loss += lost as f64;
         self.tolerance.on_loss(lost as f64 / self.mtu);
         if lost == 0 || self.excess_loss > LOSS_SLACK * self.mtu {
-            self.reduce(BETA);
+            // A raised tolerance has delayed this reduction. Without a second one, flows that share a policer would lose more.
+            self.reduce(if self.tolerance.is_raised() { BETA * BETA } else { BETA });
             self.has_overflowed = true;
             self.evidence = 0;
             self.excess_loss = 0.0;
@@ -312,8 +343,36 @@ mod tests {
     fn floor_falls_at_the_queue_of_another_flow_and_returns_afterwards() {
         let mut path = Path::new();
         path.run(20, 100, Duration::ZERO);
-        assert!(path.run(20, 100, RTT / 4) < 20);
+        for round in 0..20 {
+            path.run(1, 100, RTT / 4 + RTT / 20 * (round % 4));
+        }
+        assert!(path.floor.window() < 20 * MTU);
         assert!(path.run(100, 100, Duration::ZERO) > 880);
+    }
+
+    #[test]
+    fn floor_returns_if_half_of_the_data_has_the_same_rtt() {
+        for (packets, micros, is_route) in [(500, 1240, true), (501, 1240, false), (500, 1260, false)] {
+            let mut path = settled(Duration::ZERO);
+            assert!(round(&mut path, RTT, u64::MAX).has_queue);
+            let sent = path.now;
+            path.now += 2 * RTT - Duration::from_micros(micros);
+            path.floor.on_ack(path.now, sent, packets * MTU);
+            path.floor.end_round(path.now, u64::MAX);
+            assert_eq!(path.floor.window() == 1000 * MTU, is_route, "{packets} {micros}");
+            assert_eq!(round(&mut path, RTT, u64::MAX).has_queue, !is_route, "{packets} {micros}");
+        }
+    }
+
+    #[test]
+    fn floor_falls_twice_at_loss_above_a_raised_tolerance() {
+        for (tolerance, packets) in [(Tolerance::STRICT, 700), (Tolerance::TRIAL, 700), (Tolerance::Limit(0.021), 490)]
+        {
+            let Path { mut floor, now, .. } = settled(Duration::ZERO);
+            floor.tolerance = tolerance;
+            floor.on_congestion(now, now, 9 * MTU);
+            assert_eq!(floor.window().div_ceil(MTU), packets);
+        }
     }
 
     #[test]
