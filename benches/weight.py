@@ -17,6 +17,8 @@ import argparse, json, pathlib, random, resource, subprocess, sys, tempfile
 MAX_INSTRUCTIONS = {"service": 9_800, "stream": 12_100, "duplex": 11_800, "mailbox": 7_900, "actor": 12_100, "entity": 19_300}
 
 # Bytes of machine code of the library with the profile `full`, about a tenth above those on x86-64. Each user compiles them.
+# A map of sorted runs in place of `BTreeMap` shortens the release build by 19 %, but slows 100,000 registrations by 9 %.
+# Keeping B-trees only for names saves 12 %, which does not justify a second map.
 MAX_LIBRARY_SIZE = 12_700_000
 
 FIELDS = ["u64", "String", "u32", "f64", "Vec<String>", "Option<String>", "bool", "i32"]

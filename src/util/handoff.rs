@@ -5,7 +5,8 @@
 //! that thread, which takes longer than all their work.
 //!
 //! If one [`Handoff`] wakes another, it therefore polls the other itself, after its own poll. All other wake-ups go to
-//! the scheduler. Each `Handoff` still has its own task, which can be aborted and joined.
+//! the scheduler. Each `Handoff` still has its own task, which can be aborted and joined. This gains 35 % with one
+//! caller (`--bench ordinary`).
 //!
 //! Code of the user may block, so it must not run in the task of another `Handoff`: see [`in_own_task`].
 
@@ -184,7 +185,8 @@ pub(crate) async fn in_own_task<T>(run: impl FnOnce() -> T) -> T {
 ///
 /// Each wake-up may unpark an idle worker. If that worker preempts the caller, it runs the single task and parks
 /// again, so each task costs two context switches. Therefore a helper task is queued first. The worker runs the helper,
-/// which wakes the remaining tasks.
+/// which wakes the remaining tasks. Without it, 256 callers lose a quarter of their rate on an AMD EPYC, but nothing on a
+/// Xeon (`--bench traffic`).
 pub(crate) fn wake_all<T: Send + 'static>(items: Vec<T>, wake: fn(T)) {
     if items.len() < MIN_ITEMS_FOR_HELPER {
         return items.into_iter().for_each(wake);

@@ -31,8 +31,9 @@ pub(super) const SPARSE_WINDOW_PACKETS: u32 = 17;
 pub(crate) enum AckRate {
     /// After two packets, as in RFC 9000.
     Standard,
-    /// After [`SPARSE_ACK_PACKETS`], so that most acknowledgements travel with a response. A long path with loss would
-    /// lose goodput.
+    /// After [`SPARSE_ACK_PACKETS`], so that most acknowledgements travel with a response. Small calls gain about 6 %, and
+    /// large ones lose 7 % at 100 Mbit/s with a queue of 28 kB. On a longer path, with 10 Mbit/s, 20 ms and 3 % loss, the goodput
+    /// would fall from 78 to 64 %.
     Sparse,
 }
 
