@@ -232,8 +232,7 @@ impl Floor {
         self.excess_loss += lost as f64;
         self.tolerance.on_loss(lost as f64 / self.mtu);
         if lost == 0 || self.excess_loss > LOSS_SLACK * self.mtu {
-            // A raised tolerance has delayed this reduction. Without a second one, flows that share a policer would lose more.
-            self.reduce(if self.tolerance.is_raised() { BETA * BETA } else { BETA });
+            self.reduce(BETA);
             self.has_overflowed = true;
             self.evidence = 0;
             self.excess_loss = 0.0;
@@ -361,17 +360,6 @@ mod tests {
             path.floor.end_round(path.now, u64::MAX);
             assert_eq!(path.floor.window() == 1000 * MTU, is_route, "{packets} {micros}");
             assert_eq!(round(&mut path, RTT, u64::MAX).has_queue, !is_route, "{packets} {micros}");
-        }
-    }
-
-    #[test]
-    fn floor_falls_twice_at_loss_above_a_raised_tolerance() {
-        for (tolerance, packets) in [(Tolerance::STRICT, 700), (Tolerance::TRIAL, 700), (Tolerance::Limit(0.021), 490)]
-        {
-            let Path { mut floor, now, .. } = settled(Duration::ZERO);
-            floor.tolerance = tolerance;
-            floor.on_congestion(now, now, 9 * MTU);
-            assert_eq!(floor.window().div_ceil(MTU), packets);
         }
     }
 

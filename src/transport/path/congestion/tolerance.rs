@@ -7,7 +7,7 @@
 const MIN_LIMIT: f64 = 0.02;
 
 /// The limit is this multiple of the loss in a trial.
-const MARGIN: f64 = 2.5;
+const MARGIN: f64 = 2.0;
 
 /// Number of acknowledged packets in a trial. More than about 4 % of loss is heavy before its end, and starts the next one. A
 /// trial that is shorter or outlasts a reduction would tolerate more, also of the losses that several flows cause at one policer.
@@ -34,10 +34,6 @@ impl Tolerance {
         }
     }
 
-    pub(super) fn is_raised(self) -> bool {
-        self.limit() > MIN_LIMIT
-    }
-
     pub(super) fn on_ack(&mut self, packets: f64) {
         let Self::Trial { acked, lost } = self else { return };
         *acked += packets;
@@ -59,7 +55,7 @@ mod tests {
 
     #[test]
     fn complete_trial_sets_the_limit() {
-        for (lost, limit) in [(3.0, 0.02), (4.0, 0.025), (12.0, 0.075)] {
+        for (lost, limit) in [(3.0, 0.02), (5.0, 0.025), (12.0, 0.06)] {
             let mut tolerance = Tolerance::TRIAL;
             tolerance.on_loss(lost);
             tolerance.on_ack(399.0);
