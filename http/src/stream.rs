@@ -76,7 +76,7 @@ impl EventStream {
         drop(self.slot);
         match result {
             Ok(()) => event("end", "null"),
-            // The handler has run, whatever has ended its stream.
+            // The handler has run, also if this failure had no effect.
             Err(failure) => event("failure", &failure.with_effect(Effect::Unknown).report(Some(&self.route))),
         }
     }

@@ -167,7 +167,8 @@ fn imports_of_feeds_form_no_cycle() {
 fn only_listed_files_have_hidden_state() {
     let root = repository();
     let mut violations = Vec::new();
-    for file in ["src", "entities/src", "feeds/src", "http/src"].iter().flat_map(|directory| files_below(&root.join(directory))) {
+    let libraries = ["src", "entities/src", "feeds/src", "http/src"];
+    for file in libraries.iter().flat_map(|directory| files_below(&root.join(directory))) {
         let code = strip_comments_and_strings(&fs::read_to_string(&file).unwrap());
         let has_state = code.contains("thread_local!") || code.contains("task_local!");
         if has_state != HIDDEN_STATE.iter().any(|listed| root.join(listed) == file) {
