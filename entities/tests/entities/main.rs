@@ -11,6 +11,7 @@ mod history;
 mod lifecycle;
 mod log;
 mod ordinary_events;
+mod plain;
 mod poor_links;
 mod postgres;
 #[cfg(unix)]

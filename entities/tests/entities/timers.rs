@@ -4,13 +4,14 @@ use std::sync::Arc;
 
 use distribute::message::Envelope;
 use distribute::{Bytes, Cookie, Message, Node};
-use distribute_entities::store::{Change, Fault, Row, Store, StoreOperation, TimedState, Write};
-use distribute_entities::{Entities, HostError, Hosting, Key, MemoryStore, RemoteStore, StoreError};
+use distribute_entities::store::{Fault, Store, StoreOperation, TimedState};
+use distribute_entities::{Entities, HostError, Hosting, MemoryStore, RemoteStore, StoreError};
 use kit::{ip, millis, secs, until};
 use tokio::time::{sleep, sleep_until};
 
 use crate::alarm::{Alarm, Flaw, World};
 use crate::cluster::Cluster;
+use crate::plain::Plain;
 use crate::stores::write;
 
 /// A caller, and a host whose entities are passive after a second.
@@ -286,27 +287,6 @@ async fn hanging_timers_leave_room_for_others() {
     }
     site.until_second(70).await;
     assert_eq!(site.world.runs("ring"), delays);
-}
-
-/// Has only the required methods.
-struct Plain(MemoryStore);
-
-impl Store for Plain {
-    async fn rows(&self, kind: &str, prefix: &str) -> Result<Vec<Row>, StoreError> {
-        self.0.rows(kind, prefix).await
-    }
-
-    async fn swap(&self, kind: &str, changes: &[Change]) -> Result<Vec<bool>, StoreError> {
-        self.0.swap(kind, changes).await
-    }
-
-    async fn load(&self, kind: &str, keys: &[Key]) -> Result<Vec<Option<Bytes>>, StoreError> {
-        self.0.load(kind, keys).await
-    }
-
-    async fn save(&self, kind: &str, writes: &[Write]) -> Result<Vec<bool>, StoreError> {
-        self.0.save(kind, writes).await
-    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -4,14 +4,15 @@ use std::any::type_name;
 use std::sync::Arc;
 
 use distribute::sim::Network;
-use distribute::{Bytes, Cookie, Node};
-use distribute_entities::store::{Change, Row, Store, Write};
-use distribute_entities::{Entities, Key, LocalOutbox, MemoryStore, Queue, Queues, StoreError};
+use distribute::{Cookie, Node};
+use distribute_entities::store::Store;
+use distribute_entities::{Entities, LocalOutbox, MemoryStore, Queue, Queues};
 use kit::ip;
 use tracing::Level;
 
 use crate::cluster::Cluster;
 use crate::log::Log;
+use crate::plain::Plain;
 
 const NOT_STRICT: &str = "node stores values without strict names";
 const UNCHECKED: &str = "store saves without a check for conflicts";
@@ -60,31 +61,11 @@ async fn member_with_a_complete_store_does_not_warn() {
     assert!(log.lines().is_empty(), "{log:?}");
 }
 
-/// Does not forward `save_checked`. Only one test may use this type, because a process warns once.
-struct Wrapper(MemoryStore);
-
-impl Store for Wrapper {
-    async fn rows(&self, kind: &str, prefix: &str) -> Result<Vec<Row>, StoreError> {
-        self.0.rows(kind, prefix).await
-    }
-
-    async fn swap(&self, kind: &str, changes: &[Change]) -> Result<Vec<bool>, StoreError> {
-        self.0.swap(kind, changes).await
-    }
-
-    async fn load(&self, kind: &str, keys: &[Key]) -> Result<Vec<Option<Bytes>>, StoreError> {
-        self.0.load(kind, keys).await
-    }
-
-    async fn save(&self, kind: &str, writes: &[Write]) -> Result<Vec<bool>, StoreError> {
-        self.0.save(kind, writes).await
-    }
-}
-
 #[tokio::test(start_paused = true)]
 async fn store_without_checked_saves_warns_once() {
     let (log, _guard) = kit::log::Log::capture(Level::WARN);
     let cluster = Cluster::new().await;
-    save_twice(&cluster.seed, Wrapper(MemoryStore::new())).await;
-    assert_eq!(log.only(UNCHECKED).field("store"), type_name::<Wrapper>());
+    // No other test may use this type, because a process warns once.
+    save_twice(&cluster.seed, Plain(Arc::new(MemoryStore::new()))).await;
+    assert_eq!(log.only(UNCHECKED).field("store"), type_name::<Plain<Arc<MemoryStore>>>());
 }

@@ -6,8 +6,8 @@ use distribute::message::Shapes;
 use distribute::trace::TraceId;
 use distribute::{Bytes, Cookie, Message, Node};
 use distribute_entities::queue::{KIND, QueueShapes};
-use distribute_entities::store::{self, Change, Record, Row, Store, TransferError, Write};
-use distribute_entities::{Entities, HostError, Key, LocalOutbox, MemoryStore, Queue, QueueError, Queues, StoreError};
+use distribute_entities::store::{self, Record, Store, TransferError};
+use distribute_entities::{Entities, HostError, LocalOutbox, MemoryStore, Queue, QueueError, Queues, StoreError};
 use kit::{millis, secs};
 use serde::{Deserialize, Serialize};
 use serde_json::{from_value, json};
@@ -16,6 +16,7 @@ use tokio::time::sleep;
 use super::outboxes::Sender;
 use super::{Inbox, Member, NUMBERS, dead_letters, drained, neighbours, records, start};
 use crate::cluster::Cluster;
+use crate::plain::Plain;
 
 const KINDS: [&str; 3] = [KIND, Sender::TAG, "distribute.outbox"];
 
@@ -162,27 +163,6 @@ async fn damaged_or_missing_record_stops_its_section_until_it_is_restored() {
         replace(&cluster.store, KIND, &record, Some(record.value.clone())).await;
         assert_eq!(inbox.rest().await, Vec::from_iter(delivered..130));
         assert_eq!(queues.stats(NUMBERS).await.unwrap().error, None);
-    }
-}
-
-/// A store with only the required methods.
-struct Plain(MemoryStore);
-
-impl Store for Plain {
-    async fn rows(&self, kind: &str, prefix: &str) -> Result<Vec<Row>, StoreError> {
-        self.0.rows(kind, prefix).await
-    }
-
-    async fn swap(&self, kind: &str, changes: &[Change]) -> Result<Vec<bool>, StoreError> {
-        self.0.swap(kind, changes).await
-    }
-
-    async fn load(&self, kind: &str, keys: &[Key]) -> Result<Vec<Option<Bytes>>, StoreError> {
-        self.0.load(kind, keys).await
-    }
-
-    async fn save(&self, kind: &str, writes: &[Write]) -> Result<Vec<bool>, StoreError> {
-        self.0.save(kind, writes).await
     }
 }
 
