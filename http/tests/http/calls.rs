@@ -106,6 +106,22 @@ async fn size_of_body_is_limited_with_and_without_a_length() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn rest_of_a_large_body_is_read_for_a_limited_time() {
+    let node = node().await;
+    let router = bridge(&node).max_body_size(1).call("empty", async |_, _: Empty| Ok(())).router();
+    let (chunks, mut receiver) = tokio::sync::mpsc::channel::<Result<_, Infallible>>(1);
+    let body = Body::from_stream(stream::poll_fn(move |context| receiver.poll_recv(context)));
+    chunks.send(Ok("{}")).await.unwrap();
+    assert_eq!(send(&router, head("empty"), body).await.status(), 413);
+    let rejected = tokio::time::Instant::now();
+    for _ in 0..10 {
+        chunks.send(Ok(" ")).await.unwrap();
+    }
+    kit::within(millis(5001), chunks.closed()).await;
+    assert_eq!(rejected.elapsed(), millis(5000));
+}
+
+#[tokio::test(start_paused = true)]
 async fn each_route_demands_a_token_before_its_body() {
     let (router, _) = visits().await;
     for path in ["/visit", "/numbers", "/openapi.json"] {

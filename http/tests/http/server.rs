@@ -1,4 +1,4 @@
-//! The stop of a server on loopback.
+//! A server on loopback.
 
 use std::net::SocketAddr;
 
@@ -66,4 +66,31 @@ async fn stop_ends_streams_and_finishes_calls_despite_a_stalled_client() {
     assert!(response.ends_with(r#"["127.0.0.1",42]"#), "{response}");
     tokio::time::pause();
     kit::within(kit::secs(20), program).await.unwrap();
+}
+
+#[cfg(target_os = "linux")]
+#[tokio::test]
+async fn socket_keeps_few_events_for_a_client_that_does_not_read() {
+    let node = node().await;
+    let (items, receiver) = tokio::sync::mpsc::channel::<Result<String, Failure>>(1);
+    let receiver = std::sync::Arc::new(std::sync::Mutex::new(Some(receiver)));
+    let open = async move |(), _: Empty| {
+        let mut receiver = receiver.lock().unwrap().take().unwrap();
+        Ok(stream::poll_fn(move |context| receiver.poll_recv(context)))
+    };
+    let router = Bridge::new(&node, async |_| Ok(())).events("items", open).router();
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap();
+    tokio::spawn(serve(listener, router, std::future::pending::<()>()));
+    let mut client = send_head(address, "items").await;
+    socket2::SockRef::from(client.get_ref()).set_recv_buffer_size(64 << 10).unwrap();
+    client.write_all(b"{}").await.unwrap();
+    skip_to(&mut client, "HTTP/1.1 200 OK").await;
+
+    tokio::time::pause();
+    let mut kilobytes = 0;
+    while items.send(Ok("x".repeat(1000))).await.is_ok() {
+        kilobytes += 1;
+    }
+    assert!((16..500).contains(&kilobytes), "{kilobytes}");
 }

@@ -1,11 +1,15 @@
 //! Jobs for a server on loopback.
 
+use std::io;
+
+use axum::body::Body;
 use axum::http::{HeaderMap, StatusCode};
 use axum::routing::{any, post};
 use axum::{Json, Router};
 use distribute::trace::TraceId;
 use distribute_entities::Job;
 use distribute_http::{JobBody, webhook};
+use futures_util::stream;
 use serde_json::{Value, json};
 use tokio::net::{TcpListener, TcpSocket};
 use tokio::sync::mpsc;
@@ -82,4 +86,28 @@ async fn error_has_the_delay_or_the_text_of_the_worker() {
         let error = handler(Job::for_test("key", header)).await.unwrap_err();
         assert!(error.to_string().ends_with(end), "{error}");
     }
+}
+
+#[tokio::test]
+async fn error_does_not_wait_for_a_stalled_text() {
+    let stalled = async || (StatusCode::BAD_GATEWAY, Body::from_stream(stream::pending::<io::Result<String>>()));
+    let handler = webhook(&serve(Router::new().route("/", post(stalled))).await, "token").unwrap();
+    let error = kit::within(kit::secs(60), handler(Job::for_test("key", ()))).await.unwrap_err();
+    assert!(error.to_string().contains("responded with 502"), "{error}");
+}
+
+/// Linux ignores connections beyond the backlog of a listener.
+#[cfg(target_os = "linux")]
+#[tokio::test]
+async fn silent_port_fails_the_attempt() {
+    let socket = TcpSocket::new_v4().unwrap();
+    socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+    let listener = socket.listen(0).unwrap();
+    let address = listener.local_addr().unwrap();
+    let _waiting = tokio::net::TcpStream::connect(address).await.unwrap();
+    let handler = webhook(&format!("http://{address}"), "token").unwrap();
+    tokio::time::pause();
+    let start = tokio::time::Instant::now();
+    let error = kit::within(kit::secs(11), handler(Job::for_test("key", ()))).await.unwrap_err();
+    assert_eq!(start.elapsed().as_secs(), 10, "{error}");
 }
