@@ -127,13 +127,17 @@ build() {
 }
 
 run() {
-    local other skips=()
+    local other name skips=()
     while read -r other _; do
         if is_since "$other"; then skips+=(--skip "before_${other//./_}::"); else skips+=(--skip "since_${other//./_}::"); fi
     done <compat/releases
     PROGRAMS=${PROGRAMS:-$(.ci/build)}
     export PROGRAMS COMPAT_RELEASE=$version RELEASED_PROGRAMS=$work/bin RUST_TEST_THREADS=${RUST_TEST_THREADS:-4}
-    .ci/entities "$PROGRAMS/tests/compat" --ignored "${skips[@]}" "$@"
+    .ci/entities "$PROGRAMS/tests/compat" --ignored "${skips[@]}" --skip large:: "$@"
+    # Each of these has 40 busy processes. Beside them, the nodes of other tests would miss their deadlines.
+    for name in $("$PROGRAMS/tests/compat" --ignored --list "$@" | sed -n 's/^\(large::.*\): test$/\1/p'); do
+        "$PROGRAMS/tests/compat" --ignored --exact "$name"
+    done
 }
 
 save_files() {
