@@ -4,6 +4,7 @@
     http/checks/check.py PROGRAM CHECK..
 
     sockets      large bodies, and a shutdown with open streams
+    stalls       a client that reads nothing loses its socket after 60 s; slow and quiet ones keep theirs
     browser      Chromium behind nginx; exits with 77 without them
     schema       openapi-spec-validator and schemathesis
     python       a generated client, and httpx-sse
@@ -93,6 +94,39 @@ def check_sockets():
     assert all(b"event: failure" in stream.read() for stream in streams)
     assert seconds < 1, seconds
     print(f"a shutdown with 100 open streams takes {seconds:.2f} s")
+
+
+def is_served(connection):
+    """Returns whether the server still has its end of the connection."""
+    ports = [connection.port, connection.sock.getsockname()[1]]
+    sockets = [line.split() for line in pathlib.Path("/proc/net/tcp").read_text().splitlines()[1:]]
+    return any([int(address.split(":")[1], 16) for address in fields[1:3]] == ports for fields in sockets)
+
+
+def check_stalls():
+    server = Server()
+    text = "x" * 1_000_000
+    drawing = {"id": str(uuid.uuid4()), "key": "a", "number": 1, "read": text, "shape": {"kind": "point"}}
+    quiet = post(server.connect(), "endless/values", {})
+    slow, stalled = server.connect(), server.connect()
+    for connection in [slow, stalled]:
+        connection.connect()
+        connection.sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 64 << 10)
+    response = post(slow, "echo", drawing)
+    began = time.monotonic()
+    post(stalled, "echo", drawing)
+
+    body = b""
+    while is_served(stalled):
+        assert time.monotonic() - began < TIMEOUT, "the stalled client keeps its socket"
+        body += response.read(8000)
+        time.sleep(1)  # the pace of the slow client
+    seconds = time.monotonic() - began
+    assert seconds > 59, seconds
+    assert json.loads(body + response.read())["written"] == text
+    server.call("publish", {"key": "a", "number": 1})
+    assert next(line for line in quiet if line.startswith(b"event:")) == b"event: item\n"
+    print(f"a stalled client loses its socket after {seconds:.0f} s")
 
 
 def check_schema():
