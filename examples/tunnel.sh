@@ -17,7 +17,7 @@ cd "$(dirname "$0")/.."
 if [ "${1-}" != --inside ]; then
     require tinyproxy tinyproxy-bin
     require_office
-    [ "${1-}" = --no-build ] || compat/check.sh build || exit
+    [ "${1-}" = --no-build ] || tests/compat/check.sh build || exit
     PROGRAMS=${PROGRAMS:-$(.ci/build)} || exit
     export PROGRAMS
     isolate examples/tunnel.sh --inside
@@ -26,7 +26,7 @@ fi
 . examples/common/cluster.sh
 
 builds=${CARGO_TARGET_DIR:-target}/compat
-releases=($(grep -F -- "${RELEASED-}" compat/releases | cut -d ' ' -f 1 | tac))
+releases=($(grep -F -- "${RELEASED-}" tests/compat/releases | cut -d ' ' -f 1 | tac))
 tool=$PROGRAMS/distribute
 password=correct-horse-battery
 proxy=http://ann:$password@192.168.1.1:3128
@@ -47,7 +47,7 @@ END
     within 20 "the proxy listens" is_listening office 3128
 }
 
-# launch WORD HOST DIRECTORY NAME OPTION..: starts the program of compat/node, which exists for each release, and waits until
+# launch WORD HOST DIRECTORY NAME OPTION..: starts the program of tests/compat/node, which exists for each release, and waits until
 # the node is ready.
 launch() {
     local node=$1 host=$2 program=$3/compat-node

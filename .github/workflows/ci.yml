@@ -78,7 +78,7 @@ jobs:
       # `--release-type minor` forbids breaking changes, whatever the version number says. `internals` is not public.
       - name: Compare the API with each release
         run: |
-          for commit in $(cut -d ' ' -f 2 compat/releases); do
+          for commit in $(cut -d ' ' -f 2 tests/compat/releases); do
             for features in aws-lc-rs,guests,macros,metrics,sim,srv,tower,tunnel aws-lc-rs,macros ring; do
               cargo semver-checks --package distribute --baseline-rev "$commit" --release-type minor \
                 --only-explicit-features --features "$features"

@@ -1,4 +1,4 @@
-//! Checks of private parsers, for the targets in `fuzz/`.
+//! Checks of private parsers, for the targets in `tests/fuzz/`.
 //!
 //! In each module, `check` panics if an input violates a property, and `seeds` returns valid inputs to start from.
 

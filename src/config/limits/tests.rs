@@ -67,7 +67,7 @@ fn memory_budget_scales_only_unchanged_budgets() {
 
 #[test]
 fn defaults_in_a_released_file_count_as_unchanged() {
-    let config: Config = serde_json::from_str(include_str!("../../../compat/files/0.1.2/config.json")).unwrap();
+    let config: Config = serde_json::from_str(include_str!("../../../tests/compat/files/0.1.2/config.json")).unwrap();
     let expected = Config { memory_budget: Some(256 * MIB), ..Config::default() };
     assert_eq!(Limits::resolve(&config), Limits::resolve(&expected));
     assert_eq!(config.lowered_limits(), []);

@@ -1,4 +1,4 @@
-//! Shapes of peers with their bodies, and files of shapes. The types of the readers are in `fuzz/`.
+//! Shapes of peers with their bodies, and files of shapes. The types of the readers are in `tests/fuzz/`.
 
 use std::any::TypeId;
 

@@ -2,17 +2,17 @@
 # Checks the working tree against the releases that the file `releases` lists. Needs the history of the repository, and
 # PostgreSQL, which `.ci/entities` installs and starts.
 #
-#   compat/check.sh                       all checks
-#   compat/check.sh programs              the released programs compile against this library
-#   compat/check.sh processes [FILTER]..  processes of two builds work together, and read each other's files
-#   compat/check.sh build                 builds only the processes of the releases
-#   compat/check.sh run [FILTER]..        `processes` without that build
-#   compat/check.sh save-files            lets a new release write its folder in `compat/files`
+#   tests/compat/check.sh                       all checks
+#   tests/compat/check.sh programs              the released programs compile against this library
+#   tests/compat/check.sh processes [FILTER]..  processes of two builds work together, and read each other's files
+#   tests/compat/check.sh build                 builds only the processes of the releases
+#   tests/compat/check.sh run [FILTER]..        `processes` without that build
+#   tests/compat/check.sh save-files            lets a new release write its folder in `tests/compat/files`
 #
 # `RELEASED=VERSION` or `RELEASED=COMMIT` selects one of the releases. `PROGRAMS` is the result of `.ci/build`.
 # `RELEASED_PROFILE=dev` builds the releases sooner, but their nodes then cannot keep up with the load of `large::`.
 set -euo pipefail
-cd "$(dirname "$0")/.."
+cd "$(dirname "$0")/../.."
 root=$PWD
 
 # One target directory for all builds, so that they share the compiled dependencies.
@@ -22,7 +22,7 @@ export CARGO_TARGET_DIR
 # for_releases FUNCTION ARGUMENT..: calls the function with `version`, `commit` and `work` of each selected release.
 for_releases() {
     local releases version commit work
-    releases=$(grep -F -- "${RELEASED-}" compat/releases) || { echo "compat/releases does not list $RELEASED" >&2; exit 1; }
+    releases=$(grep -F -- "${RELEASED-}" tests/compat/releases) || { echo "tests/compat/releases does not list $RELEASED" >&2; exit 1; }
     while read -r -u 3 version commit; do
         git cat-file -e "$commit" || { echo "the history lacks the commit $commit; run \`git fetch --unshallow\`" >&2; exit 1; }
         work=$CARGO_TARGET_DIR/compat/$version
@@ -110,7 +110,7 @@ build() {
     extract "$work/library"
     extract "$work/processes"
     rm -rf "$work/processes/compat"
-    cp -pR compat "$work/processes"
+    cp -pR tests/compat "$work/processes"
     edit "$manifest" -e "s|^default = .*|default = [\"since-${version//./-}\"]|" -e '/^distribute-tests = /d'
     is_since 0.1.3 || edit "$manifest" -e '/^distribute-feeds = /d' -e 's|"guests", ||'
     is_since 0.1.2 || edit "$manifest" -e 's|, features = \["tunnel"\]||'
@@ -130,7 +130,7 @@ run() {
     local other name skips=()
     while read -r other _; do
         if is_since "$other"; then skips+=(--skip "before_${other//./_}::"); else skips+=(--skip "since_${other//./_}::"); fi
-    done <compat/releases
+    done <tests/compat/releases
     PROGRAMS=${PROGRAMS:-$(.ci/build)}
     export PROGRAMS COMPAT_RELEASE=$version RELEASED_PROGRAMS=$work/bin RUST_TEST_THREADS=${RUST_TEST_THREADS:-4}
     .ci/entities "$PROGRAMS/tests/compat" --ignored "${skips[@]}" --skip large:: "$@"

@@ -175,7 +175,7 @@ fn tool_calls_methods_and_lists_keys(tool: Build, node: Build) {
 }
 
 #[test]
-#[ignore = "run compat/check.sh"]
+#[ignore = "run tests/compat/check.sh"]
 fn kind_with_timers_is_watched_on_a_released_host() {
     let cluster = Cluster::new();
     let host = cluster.start(Build::Released, "host", "");

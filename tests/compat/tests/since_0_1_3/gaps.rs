@@ -3,7 +3,7 @@
 use crate::harness::{Build, Cluster, until};
 
 #[test]
-#[ignore = "run compat/check.sh"]
+#[ignore = "run tests/compat/check.sh"]
 fn released_member_learns_of_the_broadcasts_while_it_was_considered_dead() {
     const MISSED: u64 = 1000;
     let cluster = Cluster::new();

@@ -6,7 +6,7 @@ use crate::harness::Build::{Current, Released};
 use crate::harness::{Cluster, new_database};
 
 #[test]
-#[ignore = "run compat/check.sh"]
+#[ignore = "run tests/compat/check.sh"]
 fn rollback_and_update_lose_no_message() {
     for store in ["sqlite".to_owned(), format!("postgres {}", new_database())] {
         let cluster = Cluster::new();
@@ -29,7 +29,7 @@ fn rollback_and_update_lose_no_message() {
 }
 
 #[test]
-#[ignore = "run compat/check.sh"]
+#[ignore = "run tests/compat/check.sh"]
 fn released_server_of_a_store_refuses_messages() {
     let cluster = Cluster::new();
     let server = cluster.start(Released, "server", "");

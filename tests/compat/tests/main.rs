@@ -1,8 +1,8 @@
-//! Processes of a released build and of the current build together. `compat/check.sh` builds them, and runs these tests
-//! once for each release. It skips the modules `since_…` and `before_…` whose names exclude that release.
+//! Processes of a released build and of the current build together. `tests/compat/check.sh` builds them, and runs these
+//! tests once for each release. It skips the modules `since_…` and `before_…` whose names exclude that release.
 //!
 //! A test is a function of two builds, and runs in both orders. To cover another feature, add a command to the program
-//! in `compat/node`, and a function here.
+//! in `tests/compat/node`, and a function here.
 
 #![cfg(unix)]
 
@@ -13,13 +13,13 @@ macro_rules! in_both_orders {
             use crate::harness::Build::{Current, Released};
 
             #[test]
-            #[ignore = "run compat/check.sh"]
+            #[ignore = "run tests/compat/check.sh"]
             fn released_first() {
                 super::$test(Released, Current);
             }
 
             #[test]
-            #[ignore = "run compat/check.sh"]
+            #[ignore = "run tests/compat/check.sh"]
             fn current_first() {
                 super::$test(Current, Released);
             }

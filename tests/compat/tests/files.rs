@@ -1,4 +1,4 @@
-//! The files in `compat/files`, which each release has written once. They never change, and need no build of the release.
+//! The files in `tests/compat/files`, which each release has written once. They never change, and need no build of the release.
 
 use std::fs;
 use std::path::Path;
@@ -20,7 +20,7 @@ const VOTER_OPTIONS: &str = "votes=votes bind=127.0.0.1:0";
 const KINDS_WITH_MESSAGES: [&str; 2] = ["distribute.queues", "compat.sender"];
 
 #[test]
-#[ignore = "run compat/check.sh"]
+#[ignore = "run tests/compat/check.sh"]
 fn files_of_all_releases_open() {
     for line in include_str!("../releases").lines() {
         let (version, _) = line.split_once(' ').unwrap();
@@ -32,9 +32,9 @@ fn files_of_all_releases_open() {
     }
 }
 
-/// `compat/check.sh save-files` keeps the files.
+/// `tests/compat/check.sh save-files` keeps the files.
 #[test]
-#[ignore = "run compat/check.sh"]
+#[ignore = "run tests/compat/check.sh"]
 fn new_files_of_the_release_open() {
     let cluster = Cluster::new();
     write(&cluster, released());

@@ -32,13 +32,13 @@ pub(crate) fn parse_version(text: &str) -> Version {
 
 /// Returns the version of [`Build::Released`] in this run.
 pub(crate) fn released() -> Version {
-    parse_version(&std::env::var("COMPAT_RELEASE").expect("compat/check.sh runs the tests"))
+    parse_version(&std::env::var("COMPAT_RELEASE").expect("tests/compat/check.sh runs the tests"))
 }
 
 /// Creates an empty database in PostgreSQL, and returns its URL.
 pub(crate) fn new_database() -> String {
     static COUNT: AtomicU32 = AtomicU32::new(0);
-    let url = std::env::var("POSTGRES_URL").expect("compat/check.sh starts a server");
+    let url = std::env::var("POSTGRES_URL").expect("tests/compat/check.sh starts a server");
     let database = format!("compat_{}_{}", std::process::id(), COUNT.fetch_add(1, Ordering::Relaxed));
     output_of(Command::new("psql").args([&url, "--command", &format!("CREATE DATABASE {database}")]));
     let (server, _) = url.rsplit_once('/').unwrap();
@@ -81,13 +81,13 @@ impl Cluster {
             Build::Released => "RELEASED_PROGRAMS",
             Build::Current => "PROGRAMS",
         };
-        let programs = PathBuf::from(std::env::var_os(variable).expect("compat/check.sh runs the tests"));
+        let programs = PathBuf::from(std::env::var_os(variable).expect("tests/compat/check.sh runs the tests"));
         let mut command = Command::new(programs.join(program));
         command.current_dir(self.path()).env_clear();
         command
     }
 
-    /// Starts a node with the options of `compat/node/main.rs`. A name without a host gets a free port on loopback.
+    /// Starts a node with the options of `tests/compat/node/main.rs`. A name without a host gets a free port on loopback.
     pub(crate) fn spawn(&self, build: Build, name: &str, options: &str) -> Process {
         let name = if name.contains('@') { name.to_owned() } else { reserve_name(name) };
         let log = self.path().join(format!("{name}.log"));

@@ -212,7 +212,7 @@ fn killed_member_is_declared_dead(one: Build, other: Build) {
 
 /// A released node ignores the checks of its port. Its suspicion would take 3 s, after a failed probe of 1 s.
 #[test]
-#[ignore = "run compat/check.sh"]
+#[ignore = "run tests/compat/check.sh"]
 fn closed_port_of_a_released_node_shortens_its_detection() {
     let cluster = Cluster::new();
     let watcher = cluster.start(Build::Current, "watcher", "detect-failures");
@@ -238,7 +238,7 @@ fn killed_node_is_reached_after_its_restart(one: Build, other: Build) {
 }
 
 #[test]
-#[ignore = "run compat/check.sh"]
+#[ignore = "run tests/compat/check.sh"]
 fn released_node_accepts_a_name_with_a_trailing_dot() {
     let cluster = Cluster::new();
     let seed = cluster.start(Build::Released, "seed", "");
@@ -322,7 +322,7 @@ fn leader_is_elected_and_succeeded(one: Build, other: Build) {
 }
 
 #[test]
-#[ignore = "run compat/check.sh"]
+#[ignore = "run tests/compat/check.sh"]
 fn released_caller_skips_the_report_that_casts_pile_up() {
     let cluster = Cluster::new();
     let callee = cluster.start(Build::Current, "callee", "zone=a");

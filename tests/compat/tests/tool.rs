@@ -110,7 +110,7 @@ fn assert_kept(of: impl Fn(Build) -> BTreeSet<String>) {
 }
 
 #[test]
-#[ignore = "run compat/check.sh"]
+#[ignore = "run tests/compat/check.sh"]
 fn json_of_the_tool_keeps_its_fields() {
     let cluster = Cluster::new();
     let (a, _b) = start(&cluster, Build::Released);
@@ -129,7 +129,7 @@ fn json_of_the_tool_keeps_its_fields() {
 }
 
 #[test]
-#[ignore = "run compat/check.sh"]
+#[ignore = "run tests/compat/check.sh"]
 fn tool_keeps_its_commands_and_flags() {
     let cluster = Cluster::new();
     // The completions for fish have a line for each command and for each flag of a command.
@@ -145,7 +145,7 @@ fn tool_keeps_its_commands_and_flags() {
 }
 
 #[test]
-#[ignore = "run compat/check.sh"]
+#[ignore = "run tests/compat/check.sh"]
 fn metrics_keep_their_names() {
     let cluster = Cluster::new();
     assert_kept(|build| shape(&cluster.start(build, "a", "").run("metrics"), ""));
@@ -153,7 +153,7 @@ fn metrics_keep_their_names() {
 
 /// The first two releases report the version 0.1.0, but only the first one reads by position.
 #[test]
-#[ignore = "run compat/check.sh"]
+#[ignore = "run tests/compat/check.sh"]
 fn doctor_names_the_members_that_read_by_position() {
     let cluster = Cluster::new();
     let old = cluster.start(Build::Released, "old", "");

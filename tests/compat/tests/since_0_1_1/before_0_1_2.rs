@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use crate::harness::{Build, Cluster};
 
 #[test]
-#[ignore = "run compat/check.sh"]
+#[ignore = "run tests/compat/check.sh"]
 fn rollback_refuses_named_state_and_keeps_it() {
     let cluster = Cluster::new();
     let on_host = |build, command: &str| {
@@ -23,7 +23,7 @@ fn rollback_refuses_named_state_and_keeps_it() {
 }
 
 #[test]
-#[ignore = "run compat/check.sh"]
+#[ignore = "run tests/compat/check.sh"]
 fn released_host_is_watched_and_shares_a_store_with_timers() {
     let cluster = Cluster::new();
     let released = cluster.start(Build::Released, "released", "");

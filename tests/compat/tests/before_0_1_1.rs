@@ -61,7 +61,7 @@ fn edited_types_are_read_by_position(caller: Build, callee: Build) {
 }
 
 #[test]
-#[ignore = "run compat/check.sh"]
+#[ignore = "run tests/compat/check.sh"]
 fn services_notes_the_released_nodes() {
     let cluster = Cluster::new();
     let old = cluster.start(Build::Released, "old", "");
@@ -87,7 +87,7 @@ fn services_notes_the_released_nodes() {
 }
 
 #[test]
-#[ignore = "run compat/check.sh"]
+#[ignore = "run tests/compat/check.sh"]
 fn released_nodes_accept_the_removal_of_a_dead_member() {
     let cluster = Cluster::new();
     let old = cluster.start(Build::Released, "old", "detect-failures");
@@ -108,7 +108,7 @@ fn released_nodes_accept_the_removal_of_a_dead_member() {
 
 /// The upgrade step of `docs/security.md` for a cookie file that the released build takes for a passphrase.
 #[test]
-#[ignore = "run compat/check.sh"]
+#[ignore = "run tests/compat/check.sh"]
 fn released_tool_replaces_a_cookie_with_a_byte_order_mark() {
     let cluster = Cluster::new();
     let file = cluster.path().join("cookie");

@@ -7,7 +7,7 @@ use crate::harness::Build::{Current, Released};
 use crate::harness::{Cluster, new_database};
 
 #[test]
-#[ignore = "run compat/check.sh"]
+#[ignore = "run tests/compat/check.sh"]
 fn new_operations_fail_with_a_typed_error() {
     for (host, gate) in [(Released, Current), (Current, Released)] {
         let cluster = Cluster::new();
@@ -29,7 +29,7 @@ fn new_operations_fail_with_a_typed_error() {
 }
 
 #[test]
-#[ignore = "run compat/check.sh"]
+#[ignore = "run tests/compat/check.sh"]
 fn delayed_messages_outlast_a_rollback() {
     for store in ["sqlite".to_owned(), format!("postgres {}", new_database())] {
         let cluster = Cluster::new();

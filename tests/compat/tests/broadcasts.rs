@@ -5,7 +5,7 @@ use serde_json::json;
 use crate::harness::{Build, Cluster};
 
 #[test]
-#[ignore = "run compat/check.sh"]
+#[ignore = "run tests/compat/check.sh"]
 fn broadcasts_reach_all_reading_members_and_skip_an_unread_one() {
     const MESSAGES: u64 = 10_000;
     let cluster = Cluster::new();

@@ -6,7 +6,7 @@ use crate::harness::Build::{Current, Released};
 use crate::harness::{Cluster, until};
 
 #[test]
-#[ignore = "run compat/check.sh"]
+#[ignore = "run tests/compat/check.sh"]
 fn released_seed_replicates_zones() {
     let cluster = Cluster::new();
     let seed = cluster.start(Released, "seed", "");
@@ -30,7 +30,7 @@ fn released_seed_replicates_zones() {
 }
 
 #[test]
-#[ignore = "run compat/check.sh"]
+#[ignore = "run tests/compat/check.sh"]
 fn released_seed_is_joined_by_address_and_skips_check_of_name() {
     let cluster = Cluster::new();
     let seed = cluster.start(Released, "seed", "");
