@@ -78,16 +78,17 @@ jobs:
       # `--release-type minor` forbids breaking changes, whatever the version number says. `internals` is not public.
       - name: Compare the API with each release
         run: |
+          # compare PACKAGE OPTION..
+          compare() { cargo semver-checks --package "$1" --baseline-rev "$commit" --release-type minor "${@:2}"; }
           for commit in $(cut -d ' ' -f 2 tests/compat/releases); do
             for features in aws-lc-rs,guests,macros,metrics,sim,srv,tower,tunnel aws-lc-rs,macros ring; do
-              cargo semver-checks --package distribute --baseline-rev "$commit" --release-type minor \
-                --only-explicit-features --features "$features"
+              compare distribute --only-explicit-features --features "$features"
             done
           done
-          cargo semver-checks --package distribute-entities --baseline-rev "$commit" --release-type minor \
-            --default-features --features guests,metrics,postgres
-          cargo semver-checks --package distribute-feeds --baseline-rev "$commit" --release-type minor \
-            --default-features --features guests,metrics
+          # The newest release has the API of all earlier ones.
+          compare distribute-entities --default-features --features guests,metrics,postgres
+          compare distribute-feeds --default-features --features guests,metrics
+          compare distribute-http --default-features --features entities,feeds
 
   ring:
     runs-on: ubuntu-latest

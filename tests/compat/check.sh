@@ -53,7 +53,7 @@ use_library() {
     members=$(printf '"%s", ' "$@")
     rm -rf "$workspace/macros"
     echo '//! Empty.' >"$workspace/src/lib.rs"
-    for member in entities feeds; do
+    for member in entities feeds http; do
         [ ! -e "$workspace/$member" ] || echo '//! Empty.' >"$workspace/$member/src/lib.rs"
     done
     edit "$workspace/Cargo.toml" -e "s|^members = .*|members = [$members]|" -e '/^default-members = /d'
@@ -62,9 +62,9 @@ use_library() {
     done
     for member in . "$@"; do
         edit "$workspace/$member/Cargo.toml" -e '/^\[profile\./,/^$/d' \
-            -e '/^\[package\]/,/^version/s#^name = "(distribute(-entities|-feeds)?)"#name = "released-\1"#' \
-            -e '/^distribute(-macros|-entities|-feeds)? = /s|version = "=[^"]*", ||' \
-            -e "s#^(distribute-?(macros|entities|feeds)? = .*path = )\"[^\"]*\"#\1\"$library/\2\"#"
+            -e '/^\[package\]/,/^version/s#^name = "(distribute(-entities|-feeds|-http)?)"#name = "released-\1"#' \
+            -e '/^distribute(-macros|-entities|-feeds|-http)? = /s|version = "[^"]*", ||' \
+            -e "s#^(distribute-?(macros|entities|feeds|http)? = .*path = )\"[^\"]*\"#\1\"$library/\2\"#"
     done
     cp Cargo.lock "$workspace"
 }
@@ -87,7 +87,7 @@ programs() {
     require_features "$work/programs/Cargo.toml" distribute
     # Earlier releases already depend on themselves.
     ! is_since 0.1.2 || edit "$work/programs/Cargo.toml" -e 's|^\[dev-dependencies\]|&\ndistribute = { path = "." }|'
-    for member in $(cd "$work/programs" && echo cli entities examples examples/* feeds tests tests/{slow,srv,telemetry}); do
+    for member in $(cd "$work/programs" && echo cli entities examples examples/* feeds http http/checks tests tests/{slow,srv,telemetry}); do
         [ ! -e "$work/programs/$member/Cargo.toml" ] || members+=("$member")
     done
     if is_since 0.1.1; then
@@ -98,6 +98,10 @@ programs() {
     if is_since 0.1.3; then
         require_features "$work/programs/feeds/Cargo.toml" distribute-feeds
         edit "$work/programs/feeds/Cargo.toml" -e 's|^\[features\]|&\ndefault = ["metrics"]|'
+    fi
+    if is_since 0.1.4; then
+        require_features "$work/programs/http/Cargo.toml" distribute-http
+        edit "$work/programs/http/Cargo.toml" -e 's|^\[features\]|&\ndefault = ["entities", "feeds"]|'
     fi
     use_library "$work/programs" "$root" "${members[@]}"
     # Deprecations are allowed.
@@ -112,6 +116,7 @@ build() {
     rm -rf "$work/processes/compat"
     cp -pR tests/compat "$work/processes"
     edit "$manifest" -e "s|^default = .*|default = [\"since-${version//./-}\"]|" -e '/^distribute-tests = /d'
+    is_since 0.1.4 || edit "$manifest" -e '/^distribute-http = /d'
     is_since 0.1.3 || edit "$manifest" -e '/^distribute-feeds = /d' -e 's|"guests", ||'
     is_since 0.1.2 || edit "$manifest" -e 's|, features = \["tunnel"\]||'
     is_since 0.1.1 || edit "$manifest" -e '/^distribute-entities = /d'
