@@ -25,11 +25,12 @@ metrics_are_documented() {
 }
 check "metrics of grafana.json" metrics_are_documented
 
-# The manifest contains every setting of the gateway.
+# The manifest contains every setting of the gateway, except for `BIND_ADDRESS`: no single value suits all kernels.
 settings_are_set() {
     local name names
     names=$(grep -ohE 'settings::[a-z]+(::<[A-Za-z]+>)?\("[A-Z_]+"' ../examples/gateway/src/*.rs | grep -oE '[A-Z_]{3,}') || return 1
     for name in $names; do
+        [ "$name" != BIND_ADDRESS ] || continue
         grep -q "name: $name\$" kubernetes.yaml || { echo "kubernetes.yaml does not set $name"; return 1; }
     done
 }

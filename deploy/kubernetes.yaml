@@ -95,11 +95,9 @@ spec:
             - name: DOMAIN
               value: gateway-nodes.$(NAMESPACE).svc
             # Voters need names that stay the same. The IP address of a pod changes with each update.
+            # With a DNS name, the node binds all addresses of the pod, of the IP versions that its kernel has.
             - name: NODE_NAME
               value: shop@$(POD_NAME).$(DOMAIN)
-            # All addresses of the pod, of both IP versions.
-            - name: BIND_ADDRESS
-              value: "[::]:4370"
             - name: SEEDS
               value: gateway-nodes
             # A majority of the replicas, so that they become ready while one is missing.

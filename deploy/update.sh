@@ -1,17 +1,18 @@
 #!/usr/bin/env bash
 # Runs the pods of kubernetes.yaml as plain processes, over IPv4 and over IPv6, and updates them. Each pod has the
 # variables of the manifest, a network namespace, a volume, and a new address at each start. A hosts file replaces DNS.
+# Over IPv4, one pod runs as on a kernel without IPv6.
 #
 #   deploy/update.sh
 #
-# Needs curl, `ip` (iproute2) and the right to create namespaces. Ends with 77 if the machine does not allow it.
+# Needs a C compiler, curl, `ip` (iproute2) and the right to create namespaces. Ends with 77 if the machine does not allow it.
 cd "$(dirname "$0")/.."
 . examples/common/programs.sh
 
 skip() { echo "SKIPPED: $*" >&2; exit 77; }
 
 if [ "${1-}" != --inside ]; then
-    for tool in curl ip unshare; do command -v "$tool" >/dev/null || skip "there is no $tool"; done
+    for tool in cc curl ip unshare; do command -v "$tool" >/dev/null || skip "there is no $tool"; done
     build_programs --package gateway
     # All processes and devices end with these namespaces.
     own=(--net --mount --pid --fork --kill-child)
@@ -35,6 +36,22 @@ mount_path=$(grep -A 1 -e "- name: $volume\$" "$manifest" | sed -n 's/ *mountPat
 declare -A address
 if [ "$2" = 4 ]; then network=10.77.0. prefix=(/24); else network=fd77:: prefix=(/64 nodad); fi
 last=1
+pod_without_ipv6=
+[ "$2" = 6 ] || pod_without_ipv6=gateway-1
+
+# A kernel with `ipv6.disable=1` rejects the creation of such sockets. The setting `disable_ipv6` of a namespace does not.
+cc -shared -fPIC -o "$work/no-ipv6.so" -x c - <<'C' || fail "cannot compile the replacement of socket()"
+#include <errno.h>
+#include <sys/socket.h>
+#include <sys/syscall.h>
+#include <unistd.h>
+
+int socket(int domain, int type, int protocol) {
+    if (domain != AF_INET6) return syscall(SYS_socket, domain, type, protocol);
+    errno = EAFNOSUPPORT;
+    return -1;
+}
+C
 
 mount -t tmpfs none /run # where `ip netns` keeps its names
 mkdir -p /run/secrets/gateway
@@ -82,6 +99,7 @@ create_pod() {
     ip -n "$namespace" link set lo up
     mkdir -p "$work/$pod.volume"
     mapfile -t environment < <(variables "$pod")
+    [ "$pod" != "$pod_without_ipv6" ] || environment+=("LD_PRELOAD=$work/no-ipv6.so")
     : >"$work/$pod.log"
     ip netns exec "$namespace" env -i "${environment[@]}" "$program" >"$work/$pod.log" 2>&1 &
     pid[$pod]=$!
@@ -127,6 +145,7 @@ for pod in "${pods[@]}"; do create_pod "$pod"; done
 update_dns
 wait_for_cluster 1
 first_start=
+[ -z "$pod_without_ipv6" ] || said "$pod_without_ipv6" "address=0.0.0.0:8080" || fail "$pod_without_ipv6 has IPv6"
 say "IPv$2: the pods have elected $leader in term $term."
 
 # DNS has the former address of a pod until the pod is ready, as a cache would.
