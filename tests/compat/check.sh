@@ -2,12 +2,12 @@
 # Checks the working tree against the releases that the file `releases` lists. Needs the history of the repository, and
 # PostgreSQL, which `.ci/entities` installs and starts.
 #
-#   tests/compat/check.sh                       all checks
-#   tests/compat/check.sh programs              the released programs compile against this library
-#   tests/compat/check.sh processes [FILTER]..  processes of two builds work together, and read each other's files
-#   tests/compat/check.sh build                 builds only the processes of the releases
-#   tests/compat/check.sh run [FILTER]..        `processes` without that build
-#   tests/compat/check.sh save-files            lets a new release write its folder in `tests/compat/files`
+#   check.sh                       all checks
+#   check.sh programs              the released programs compile against this library
+#   check.sh processes [FILTER]..  processes of two builds work together, and read each other's files
+#   check.sh build                 builds only the processes of the releases
+#   check.sh run [FILTER]..        `processes` without that build
+#   check.sh save-files            lets a new release write its folder in `files`
 #
 # `RELEASED=VERSION` or `RELEASED=COMMIT` selects one of the releases. `PROGRAMS` is the result of `.ci/build`.
 # `RELEASED_PROFILE=dev` builds the releases sooner, but their nodes then cannot keep up with the load of `large::`.
@@ -81,6 +81,18 @@ require_features() {
 }
 
 programs() {
+    local stamp=$CARGO_TARGET_DIR/compat/programs.stamp inputs
+    inputs="$commit $root $(cat Cargo.lock tests/compat/check.sh | cksum)"
+    if ! grep -qsxF "$inputs" "$stamp"; then
+        rm -f "$stamp"
+        extract_programs
+        echo "$inputs" >"$stamp"
+    fi
+    # Deprecations are allowed.
+    (cd "$work/programs" && cargo check --workspace --bins --examples --tests)
+}
+
+extract_programs() {
     local member members=()
     # With new modification times, because Cargo may have checked the files of another commit.
     extract "$work/programs" -m
@@ -104,8 +116,6 @@ programs() {
         edit "$work/programs/http/Cargo.toml" -e 's|^\[features\]|&\ndefault = ["entities", "feeds"]|'
     fi
     use_library "$work/programs" "$root" "${members[@]}"
-    # Deprecations are allowed.
-    (cd "$work/programs" && cargo check --workspace --bins --examples --tests)
 }
 
 # Builds the tool and the node program of a release.
@@ -125,7 +135,8 @@ build() {
     # With the profile `full`, these programs would replace the current ones.
     local target=$CARGO_TARGET_DIR
     [ "$profile" = dev ] || target+=/compat/build
-    (cd "$work/processes" && cargo build --profile "$profile" --target-dir "$target" --workspace --bin distribute --bin compat-node)
+    # A release never changes, so it gains nothing from the incremental builds of `.ci/changed`.
+    (cd "$work/processes" && CARGO_INCREMENTAL=0 cargo build --profile "$profile" --target-dir "$target" --workspace --bin distribute --bin compat-node)
     rm -rf "$work/bin"
     mkdir "$work/bin"
     cp "$target/${profile/dev/debug}"/{distribute,compat-node} "$work/bin"
@@ -146,12 +157,12 @@ run() {
 }
 
 save_files() {
-    local files=$root/compat/files/$version
+    local files=$root/tests/compat/files/$version
     [ ! -e "$files" ] || return 0
     build
     rm -rf "$work/files"
     COMPAT_SAVE_FILES=$work/files run new_files_of_the_release
-    rm -f "$work"/files/{cookie,*.lock,*.log,*-shm}
+    rm -f "$work"/files/{cookie,*.lock,*.log,*-reserve,*-shm}
     mv "$work/files" "$files"
 }
 

@@ -48,6 +48,11 @@ impl Journal {
         json!(std::mem::replace(&mut self.details, Vec::from_iter(details.map(Value::from)))).to_string()
     }
 
+    #[idempotent]
+    pub(crate) fn lines(&self) -> Vec<String> {
+        self.lines.clone()
+    }
+
     /// Returns the host and the lines.
     #[idempotent]
     fn read(&self, context: &EntityContext) -> (NodeName, Vec<String>) {

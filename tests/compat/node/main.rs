@@ -5,7 +5,11 @@
 //! if it sees a wrong result. Commands wait without a time limit, because the tests have one.
 
 mod actors;
+#[cfg(feature = "since-0-1-4")]
+mod bridge;
 mod casts;
+#[cfg(feature = "since-0-1-4")]
+mod delays;
 #[cfg(feature = "since-0-1-1")]
 mod entities;
 #[cfg(feature = "since-0-1-3")]
@@ -18,6 +22,8 @@ mod named;
 mod names;
 #[cfg(feature = "since-0-1-1")]
 mod own_store;
+#[cfg(feature = "since-0-1-4")]
+mod pages;
 mod pauses;
 #[cfg(feature = "since-0-1-3")]
 mod queues;
@@ -151,6 +157,8 @@ struct Program {
     feeds: feeds::Feeds,
     #[cfg(feature = "since-0-1-3")]
     guests: guests::Guests,
+    #[cfg(feature = "since-0-1-4")]
+    pages: pages::Pages,
     monitors: HashMap<String, Monitor>,
     election: Option<Election>,
     leadership: Option<Leadership>,
@@ -167,6 +175,8 @@ impl Program {
             feeds: feeds::Feeds::default(),
             #[cfg(feature = "since-0-1-3")]
             guests: guests::Guests::default(),
+            #[cfg(feature = "since-0-1-4")]
+            pages: pages::Pages::default(),
             monitors: HashMap::new(),
             election: None,
             leadership: None,
@@ -203,6 +213,12 @@ impl Program {
             ["guests", ref words @ ..] => return self.guests.run(node, words).await,
             #[cfg(feature = "since-0-1-3")]
             ["supervisors", ref words @ ..] => return supervisors::run(node, words).await,
+            #[cfg(feature = "since-0-1-4")]
+            ["bridge", ref words @ ..] => return bridge::run(node, words).await,
+            #[cfg(feature = "since-0-1-4")]
+            ["delays", ref words @ ..] => return delays::run(node, words).await,
+            #[cfg(feature = "since-0-1-4")]
+            ["pages", ref words @ ..] => return self.pages.run(node, words).await,
             ["name", ref words @ ..] => return self.names.run(words).await,
             ["load", ref words @ ..] => return self.load.run(words).await,
             ["pauses", ref words @ ..] => return self.pauses.run(words).await,

@@ -1,6 +1,7 @@
 //! Hosts, senders and workers of a queue.
 
 use distribute::{Message, Node};
+use distribute_entities::queue::Consumer;
 use distribute_entities::{Entities, EntityContext, LocalOutbox, Queue, Queues, SqliteStore, entity};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -109,16 +110,19 @@ pub(crate) async fn run(node: &Node, words: &[&str]) -> Result {
             };
             return Ok(json!(result.err().map(|error| format!("{error:?}"))));
         }
-        // Returns when a job has started that never ends.
-        ["hang"] => {
-            let (sender, mut started) = tokio::sync::mpsc::unbounded_channel();
-            tokio::spawn(queues.consumer(LINES, "reader").run(async move |_| {
-                let _ = sender.send(());
-                std::future::pending::<std::result::Result<(), String>>().await
-            }));
-            started.recv().await;
-        }
+        ["hang"] => hang(queues.consumer(LINES, "reader")).await,
+        ["backlog", consumer] => return Ok(json!(queues.stats(LINES).await?.consumers[consumer].backlog)),
         _ => panic!("unknown command {words:?}"),
     }
     Ok(Value::Null)
+}
+
+/// Returns when a job has started that never ends.
+pub(crate) async fn hang(consumer: Consumer<String>) {
+    let (sender, mut started) = tokio::sync::mpsc::unbounded_channel();
+    tokio::spawn(consumer.run(async move |_| {
+        let _ = sender.send(());
+        std::future::pending::<std::result::Result<(), String>>().await
+    }));
+    started.recv().await;
 }

@@ -8,13 +8,27 @@ use crate::harness::{Build, Cluster, Process, until, wait_until_members};
 
 in_both_orders!(member_is_reached_through_a_relay);
 
-/// A released far end takes no detour, so its session ends first.
+/// A far end before 0.1.4 takes no detour, so its session ends first.
 fn member_is_reached_through_a_relay(of_relay: Build, of_far_end: Build) {
+    take_detour(Build::Current, of_relay, of_far_end);
+}
+
+mod since_0_1_4 {
+    use super::{Build, take_detour};
+
+    in_both_orders!(released_member_finds_a_relay);
+
+    fn released_member_finds_a_relay(of_relay: Build, of_far_end: Build) {
+        take_detour(Build::Released, of_relay, of_far_end);
+    }
+}
+
+fn take_detour(of_near_end: Build, of_relay: Build, of_far_end: Build) {
     let cluster = Cluster::new();
     let firewall = Firewall::new();
     let hosts = [1, 2].map(|host| IpAddr::from([127, 0, 3, host]));
     let relay = cluster.start(of_relay, "relay", "");
-    let [near, far] = [(Build::Current, hosts[0]), (of_far_end, hosts[1])].map(|(build, host)| {
+    let [near, far] = [(of_near_end, hosts[0]), (of_far_end, hosts[1])].map(|(build, host)| {
         let (outside, inside) = firewall.forward_port(host);
         cluster.join(build, &format!("end@{outside}"), &relay, &format!("bind={inside} detect-lost-connections"))
     });

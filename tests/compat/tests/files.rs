@@ -6,10 +6,13 @@ use std::process::Command;
 
 use serde_json::{Value, json};
 
-use crate::harness::{Build, Cluster, Process, Version, lead, new_database, output_of, parse_version, released};
+use crate::harness::{
+    Build, Cluster, Process, Version, assert_contains, lead, new_database, output_of, parse_version, released,
+};
 use crate::since_0_1_1::edited_ticket;
 use crate::since_0_1_2::{expect_timer_and_named_state, save_timer_and_named_state, transfer};
 use crate::since_0_1_3::{expect_messages, store_messages, use_files_of_guests, write_files_of_guests};
+use crate::since_0_1_4::delays;
 
 const FILES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/files");
 
@@ -70,6 +73,10 @@ fn write(cluster: &Cluster, version: Version) {
             node.run(format!("entities export {kind} sqlite"));
         }
     }
+    if version >= [0, 1, 4] {
+        node.run(format!("entities export {} sqlite", delays::KIND));
+        delays::store_locally(cluster, Build::Released);
+    }
 }
 
 fn read(cluster: &Cluster, version: Version) {
@@ -92,7 +99,7 @@ fn read(cluster: &Cluster, version: Version) {
     }
     if version >= [0, 1, 2] {
         node.run("named read");
-        assert_has_settings(&node.run("stored read-config"), &read_json(&cluster.path().join("config.json")), "config");
+        assert_contains(&node.run("stored read-config"), &read_json(&cluster.path().join("config.json")), "config");
         transfer(&node, "import", "complete");
         check_store(cluster, version, "complete");
     }
@@ -103,6 +110,11 @@ fn read(cluster: &Cluster, version: Version) {
             node.run(format!("entities import {kind} {store}"));
         }
         expect_messages(cluster, Build::Current, &store);
+        if version >= [0, 1, 4] {
+            node.run(format!("entities import {} {store}", delays::KIND));
+            delays::expect(cluster, Build::Current, &store);
+            delays::expect_local(cluster, Build::Current);
+        }
     }
 }
 
@@ -121,9 +133,14 @@ fn fill_store(cluster: &Cluster, version: Version, store: &str) {
     if version >= [0, 1, 3] {
         store_messages(cluster, Build::Released, store);
     }
+    if version >= [0, 1, 4] {
+        delays::store(cluster, Build::Released, store);
+    }
 }
 
 fn check_store(cluster: &Cluster, version: Version, store: &str) {
+    // The user's own store has no records.
+    let has_records = store != "complete";
     let host = cluster.start(Build::Current, "host", "strict-if-known");
     host.run(format!("entities host {store}"));
     host.run("entities append added");
@@ -132,9 +149,11 @@ fn check_store(cluster: &Cluster, version: Version, store: &str) {
         expect_timer_and_named_state(&host, store);
     }
     host.stop();
-    // The user's own store has no records.
-    if version >= [0, 1, 3] && store != "complete" {
+    if version >= [0, 1, 3] && has_records {
         expect_messages(cluster, Build::Current, store);
+    }
+    if version >= [0, 1, 4] && has_records {
+        delays::expect(cluster, Build::Current, store);
     }
 }
 
@@ -148,12 +167,4 @@ fn dump(database: &str) -> String {
 
 fn read_json(file: &Path) -> Value {
     serde_json::from_slice(&fs::read(file).unwrap()).unwrap()
-}
-
-/// A later version may have further settings.
-fn assert_has_settings(read: &Value, written: &Value, path: &str) {
-    let Value::Object(settings) = written else { return assert_eq!(read, written, "{path}") };
-    for (name, value) in settings {
-        assert_has_settings(&read[name], value, &format!("{path}.{name}"));
-    }
 }

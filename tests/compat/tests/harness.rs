@@ -1,5 +1,6 @@
 //! Processes of the node program.
 
+use std::collections::BTreeSet;
 use std::fs::{self, File, OpenOptions};
 use std::io::{BufRead, BufReader, Write};
 use std::os::unix::fs::OpenOptionsExt;
@@ -15,7 +16,7 @@ use serde_json::Value;
 use tempfile::TempDir;
 
 /// Time after which a test stops waiting.
-const PATIENCE: Duration = Duration::from_secs(90);
+pub(crate) const PATIENCE: Duration = Duration::from_secs(90);
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) enum Build {
@@ -214,4 +215,20 @@ pub(crate) fn lead(leader: &Process, others: &[&Process]) -> Vec<u64> {
         others.iter().all(|other| other.run("election leader") == serde_json::json!([leader.name, token]))
     });
     token.as_str().unwrap().split('.').map(|number| number.parse().unwrap()).collect()
+}
+
+/// Asserts that the current build has all items of the released one.
+#[track_caller]
+pub(crate) fn assert_kept(of: impl Fn(Build) -> BTreeSet<String>) {
+    let (released, current) = (of(Build::Released), of(Build::Current));
+    assert!(!released.is_empty() && released.is_subset(&current), "missing: {:?}", &released - &current);
+}
+
+/// Compares two values, of which the first may have further fields. `path` names them in the message.
+#[track_caller]
+pub(crate) fn assert_contains(actual: &Value, expected: &Value, path: &str) {
+    let Value::Object(fields) = expected else { return assert_eq!(actual, expected, "{path}") };
+    for (name, value) in fields {
+        assert_contains(&actual[name], value, &format!("{path}.{name}"));
+    }
 }

@@ -43,5 +43,6 @@ mod rolling;
 mod since_0_1_1;
 mod since_0_1_2;
 mod since_0_1_3;
+mod since_0_1_4;
 mod stored;
 mod tool;

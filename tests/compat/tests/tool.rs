@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use serde_json::{Value, json};
 
-use crate::harness::{Build, Cluster, Process, lead, released, until, wait_until_members};
+use crate::harness::{Build, Cluster, Process, assert_kept, lead, released, until, wait_until_members};
 
 in_both_orders!(tool_inspects_nodes, tool_changes_nodes);
 
@@ -101,12 +101,6 @@ fn shape(value: &Value, path: &str) -> BTreeSet<String> {
         Value::Number(_) => [format!("{path}: number")].into(),
         Value::String(_) => [format!("{path}: string")].into(),
     }
-}
-
-#[track_caller]
-fn assert_kept(of: impl Fn(Build) -> BTreeSet<String>) {
-    let (released, current) = (of(Build::Released), of(Build::Current));
-    assert!(!released.is_empty() && released.is_subset(&current), "missing: {:?}", &released - &current);
 }
 
 #[test]
