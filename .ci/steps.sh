@@ -1,115 +1,102 @@
-# Runs the steps of `.ci/run` and `.ci/long`. The step NAME is the function `step_NAME`.
-
-# The libraries. The last three packages enable their features.
-documented=(--package={distribute,distribute-entities,distribute-feeds,distribute-http,distribute-macros,distribute-tests,rooms,shops})
+# Runs the steps of `.ci/run` and `.ci/long`. The step NAME is the function `step_NAME`, and NAME:PART calls it with an argument.
 
 work=$(mktemp -d)
-declare -A background=()
+touch "$work/times"
+lanes=()
+# Each lane writes its exit status here.
+mkfifo "$work/ends"
+exec 9<>"$work/ends"
 trap clean_up EXIT
 
-# After a failure, ends the steps in the background. They may have failed too.
+# After a failure, ends the steps in the background.
 clean_up() {
-    local name
-    for name in "${!background[@]}"; do
-        kill -- "-${background[$name]}" 2>/dev/null || true
-        ! grep -q '^== FAILED' "$work/$name.log" || cat "$work/$name.log"
+    local lane
+    for lane in "${lanes[@]}"; do
+        kill -- "-$lane" 2>/dev/null || true
     done
-    rm -r "$work"
+    rm -rf "$work"
 }
 
-# step NAME: runs a step, and ends the script if it fails.
-step() {
-    local began=$SECONDS status seconds user system TIMEFORMAT='%0R %0U %0S'
+# attempt STEP: runs a step, and sets `status`. Never call it in a condition, where the step would ignore `set -e`.
+attempt() {
+    local name=${1%%:*} part=() result=ok seconds user system TIMEFORMAT='%0R %0U %0S'
+    [ "$name" = "$1" ] || part=("${1#*:}")
     printf '\n== %s\n' "$1"
-    # Not within a condition, where the shell would ignore `-e`.
     set +e
-    # The outer subshell keeps the CPU time of steps in the background out of this one.
-    (time { (set -e; "step_$1") 2>&3; }) 3>&2 2>"$work/$1.time"
+    # The outer subshell keeps the CPU time of other steps out of this one.
+    (time { (set -e; step=$1; "step_$name" "${part[@]}") 2>&3; }) 3>&2 2>"$work/$1.time"
     status=$?
     set -e
-    [ $status = 0 ] || { printf '== FAILED after %d s: %s\n' $((SECONDS - began)) "$1" >&2; exit 1; }
+    [ ! -e "$work/$1.skipped" ] || result=skipped
+    [ $status = 0 ] || result=FAILED
     read -r seconds user system < <(tail -n 1 "$work/$1.time")
-    printf '== ok, %d s: %s\n' "$seconds" "$1"
-    printf '%6d %6d  %s\n' "$seconds" $((user + system)) "$1" >>"$work/times"
+    printf '== %s, %d s: %s\n' $result "$seconds" "$1"
+    printf '%6d %6d  %-8s %s\n' "$seconds" $((user + system)) $result "$1" >>"$work/times"
 }
 
-# Sets `PROGRAMS` for the scripts of a step. All steps share one build.
-use_programs() {
-    [ -s "$work/programs" ] || .ci/build >"$work/programs"
-    PROGRAMS=$(<"$work/programs")
-    export PROGRAMS
+# matches STEP NAME..: whether one of the names is the step, or has the step as a part. Without names, each step matches.
+matches() {
+    local name
+    [ $# != 1 ] || return 0
+    for name in "${@:2}"; do
+        [[ $1 != "$name" && $1 != "$name":* ]] || return 0
+    done
+    return 1
 }
 
-# skippable COMMAND..: runs a command whose status 77 says that this machine does not allow it.
-skippable() {
-    local status=0
-    "$@" || status=$?
-    [[ $status = 77 && -z ${FORBID_SKIPS-} ]] || return $status
-    echo "== SKIPPED: $*" | tee -a "$work/skipped"
-}
-
-# provide PROGRAM PACKAGE..: installs Debian's packages if a program is missing. Their services do not start, unless the
-# machine has a policy of its own.
-provide() (
-    ! PATH=$PATH:/usr/sbin command -v "$1" >/dev/null || return 0
-    sudo=$([ "$(id -u)" = 0 ] || echo sudo)
-    policy=/usr/sbin/policy-rc.d
-    $sudo apt-get update || return
-    if [ ! -e $policy ]; then
-        trap '$sudo rm -f $policy' EXIT
-        printf '#!/bin/sh\nexit 101\n' >"$work/policy"
-        $sudo install "$work/policy" $policy
-    fi
-    $sudo env DEBIAN_FRONTEND=noninteractive apt-get install --yes --no-install-recommends "${@:2}"
-)
-
-# Installs the programs of the examples in network namespaces. A script skips itself if one is missing.
-provide_for_networks() {
-    local pair
-    for pair in ip:iproute2 nft:nftables nginx:nginx tinyproxy:tinyproxy-bin openssl:openssl python3:python3; do
-        provide "${pair%:*}" "${pair#*:}" || echo "cannot install ${pair#*:}"
+# check_names NAME..: ends the script unless each name matches one of `steps`.
+check_names() {
+    local name step
+    for name; do
+        for step in "${steps[@]}"; do
+            ! matches "$step" "$name" || continue 2
+        done
+        [ "$name" = --help ] || printf 'unknown step: %s\n\n' "$name" >&2
+        sed -n '2,/^[^#]/s/^# \?//p' ".ci/${0##*/}" >&2
+        printf '\nsteps: %s\n' "${steps[*]}" | fold -s -w 120 >&2
+        exit 2
     done
 }
 
-# begin [--idle] NAME..: runs steps one after the other in the background, in a process group of their own. With the
-# option, they take only the CPU time that other steps leave.
+# begin NICENESS STEP..: starts a lane, which runs steps one after the other in the background, up to the first failure. The
+# output of a step appears at its end.
 begin() {
-    local name niceness=0
-    if [ "$1" = --idle ]; then
-        niceness=19
-        shift
-    fi
+    local name
+    # A process group of its own lets `clean_up` end all processes of the lane.
     set -m
     {
-        [ $niceness = 0 ] || renice $niceness -p $BASHPID >/dev/null
-        for name; do step "$name"; done
-    } >"$work/$1.log" 2>&1 </dev/null &
-    background[$1]=$!
+        trap 'echo $? >&9' EXIT
+        renice "$1" -p $BASHPID >/dev/null || true
+        for name in "${@:2}"; do
+            echo "== started: $name"
+            attempt "$name" >"$work/$name.log" 2>&1 9>&-
+            cat "$work/$name.log"
+            [ $status = 0 ] || exit 1
+        done
+    } </dev/null &
+    lanes+=($!)
     set +m
 }
 
-# await NAME: waits for the steps in the background that began with this one, and prints their log.
-await() {
-    local status=0
-    wait "${background[$1]}" || status=$?
-    unset "background[$1]"
-    cat "$work/$1.log"
-    return $status
+# Waits for all lanes, and ends the script as soon as one fails.
+await_lanes() {
+    local lane
+    for lane in "${lanes[@]}"; do
+        read -r -u 9 status
+        [ "$status" = 0 ] || finish
+    done
+    lanes=()
 }
 
-# main [NAME]..: runs the named steps, or else the function `all`.
-main() {
-    local name
-    for name; do
-        declare -F "step_$name" >/dev/null && continue
-        echo "usage: $0 [STEP].." >&2
-        echo "steps:" $(compgen -A function step_ | cut -d _ -f 2-) >&2
-        exit 2
-    done
-    for name; do step "$name"; done
-    [ $# != 0 ] || all
-    printf '\nSeconds of each step; those in the background overlap with others.\n%6s %6s\n' time CPU
+# Prints the results, and ends the script.
+finish() {
+    printf '\nSeconds of each step; those of different lanes overlap.\n%6s %6s\n' time CPU
     cat "$work/times"
+    find "$work" -maxdepth 1 -name '*.skipped' -exec cat {} +
+    if [ "${status-0}" != 0 ] || grep -q FAILED "$work/times"; then
+        printf '\nFAILED, after %d s.\n' "$SECONDS"
+        exit 1
+    fi
     printf '\nAll is well, after %d s.\n' "$SECONDS"
-    [ ! -e "$work/skipped" ] || cat "$work/skipped"
+    exit 0
 }

@@ -7,7 +7,9 @@
 # proxy and the servers fail and UDP comes and goes. No call between live nodes may fail, and none of their sessions may
 # end. The script prints the longest wait of each scenario. It also checks the tool, the errors of tunnels, and IPv6.
 #
-#   examples/tunnel.sh [--no-build]    the option says that the releases are built; `RELEASED=VERSION` selects one
+#   examples/tunnel.sh                  builds the releases first; `RELEASED=VERSION` selects one
+#   examples/tunnel.sh --no-build       the releases are built
+#   examples/tunnel.sh --no-releases    all members run today's version
 #
 # Needs iproute2, nftables, nginx, tinyproxy, OpenSSL 3, Python, the history of the repository, and root or user
 # namespaces. Exits with 0 if all results are as expected, and with 77 if the machine does not allow the test.
@@ -17,16 +19,20 @@ cd "$(dirname "$0")/.."
 if [ "${1-}" != --inside ]; then
     require tinyproxy tinyproxy-bin
     require_office
-    [ "${1-}" = --no-build ] || tests/compat/check.sh build || exit
+    [[ ${1-} = --no-build || ${1-} = --no-releases ]] || tests/compat/check.sh build || exit
     PROGRAMS=${PROGRAMS:-$(.ci/build)} || exit
     export PROGRAMS
-    isolate examples/tunnel.sh --inside
+    isolate examples/tunnel.sh --inside "$@"
 fi
 
 . examples/common/cluster.sh
 
-builds=${CARGO_TARGET_DIR:-target}/compat
-releases=($(grep -F -- "${RELEASED-}" tests/compat/releases | cut -d ' ' -f 1 | tac))
+# The folders with the programs of the members c to g.
+builds=()
+for version in $(grep -F -- "${RELEASED-}" tests/compat/releases | cut -d ' ' -f 1 | tac); do
+    builds+=("${CARGO_TARGET_DIR:-target}/compat/$version/bin")
+done
+[ "${2-}" != --no-releases ] || builds=("$PROGRAMS")
 tool=$PROGRAMS/distribute
 password=correct-horse-battery
 proxy=http://ann:$password@192.168.1.1:3128
@@ -132,7 +138,7 @@ start_cluster() {
     # The releases take turns, from the newest one.
     number=0
     for node in c d e f g; do
-        launch_member $node "$builds/${releases[number % ${#releases[@]}]}/bin" "join=${name[a]}"
+        launch_member $node "${builds[number % ${#builds[@]}]}" "join=${name[a]}"
         number=$((number + 1))
     done
 }

@@ -2,7 +2,7 @@
 //! read text, not types: paths in `use` declarations, and all other paths that begin with `crate`, `self`, `super`, a
 //! module or the name of a crate. Comments and strings are ignored.
 //!
-//! `.ci/quick` compiles this file alone, so it uses only `std`.
+//! `.ci/run structure` compiles this file alone, so it uses only `std`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
