@@ -17,12 +17,10 @@ env:
 jobs:
   # `run` and `long` pin the compiler with which the limits in benches/weight.py and benches/messages/limits.rs were measured.
   run:
-    runs-on: ubuntu-latest
+    runs-on: ubuntu-24.04
     timeout-minutes: 60
     steps:
-      - uses: actions/checkout@v4
-        with:
-          fetch-depth: 0 # contains the released commits
+      - uses: actions/checkout@v6
       - uses: dtolnay/rust-toolchain@1.95.0
         with:
           components: clippy, rustfmt
@@ -35,42 +33,69 @@ jobs:
         env:
           FORBID_SKIPS: "1"
 
+  # Each night selects all groups of steps of `.ci/long`, and each change the checks against the newest release.
+  groups:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 5
+    outputs:
+      names: ${{ steps.list.outputs.names }}
+    steps:
+      - uses: actions/checkout@v6
+      - id: list
+        run: |
+          if [[ $GITHUB_EVENT_NAME = schedule || $GITHUB_EVENT_NAME = workflow_dispatch ]]; then
+            # `compat` and `searches` are too long for one job each.
+            .ci/long --list | cut -d ' ' -f 1 | sed -E '/^(compat|searches):/!s/:.*//' | cut -d : -f 1,2 | sort -u |
+              grep -vxE 'compat:(feeds|bridge)' # parts of `compat:processes`
+          else
+            newest=$(tail -n 1 tests/compat/releases | cut -d ' ' -f 1)
+            printf '%s\n' "programs:$newest" "compat:processes:$newest"
+          fi >"$RUNNER_TEMP/names"
+          echo "names=$(jq --raw-input . "$RUNNER_TEMP/names" | jq --slurp --compact-output .)" >>"$GITHUB_OUTPUT"
+
   long:
-    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
-    runs-on: ubuntu-latest
+    needs: groups
+    strategy:
+      fail-fast: false
+      matrix:
+        group: ${{ fromJSON(needs.groups.outputs.names) }}
+    runs-on: ubuntu-24.04
     timeout-minutes: 240
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v6
         with:
-          fetch-depth: 0
+          fetch-depth: 0 # contains the released commits
       - uses: dtolnay/rust-toolchain@1.95.0
+        with:
+          components: clippy
       - name: Allow network namespaces
         run: |
           sudo sysctl --write kernel.apparmor_restrict_unprivileged_userns=0
           sudo modprobe --all bridge tun veth nf_tables nft_chain_nat nft_ct nft_masq nft_nat
-      - run: .ci/long
+      - run: .ci/long "$GROUP"
         env:
           FORBID_SKIPS: "1"
+          GROUP: ${{ matrix.group }}
 
   test:
     strategy:
       fail-fast: false
       matrix:
-        os: [ubuntu-latest, macos-latest, windows-latest]
+        os: [ubuntu-24.04, macos-latest, windows-latest]
     runs-on: ${{ matrix.os }}
     timeout-minutes: 90
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v6
       - uses: dtolnay/rust-toolchain@stable
       - run: cargo test --locked --no-fail-fast
       - run: cargo full --locked --no-fail-fast
         if: ${{ !cancelled() }}
 
   semver:
-    runs-on: ubuntu-latest
+    runs-on: ubuntu-24.04
     timeout-minutes: 30
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v6
         with:
           fetch-depth: 0
       - uses: dtolnay/rust-toolchain@stable
@@ -91,10 +116,10 @@ jobs:
           compare distribute-http --default-features --features entities,feeds
 
   ring:
-    runs-on: ubuntu-latest
+    runs-on: ubuntu-24.04
     timeout-minutes: 45
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v6
       - uses: dtolnay/rust-toolchain@stable
         with:
           components: clippy
@@ -102,10 +127,10 @@ jobs:
 
   # The oldest supported Rust: the library, the tool, `ring`, the examples and the databases of entities.
   msrv:
-    runs-on: ubuntu-latest
+    runs-on: ubuntu-24.04
     timeout-minutes: 30
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v6
       - run: .ci/platforms
       - run: .ci/platforms --package distribute-cli
       - run: .ci/platforms --package distribute --no-default-features --features ring,sim
@@ -113,10 +138,10 @@ jobs:
       - run: .ci/platforms --package distribute-entities --features guests,metrics,postgres
 
   deny:
-    runs-on: ubuntu-latest
+    runs-on: ubuntu-24.04
     timeout-minutes: 10
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v6
       - uses: EmbarkStudios/cargo-deny-action@v2
         with:
           arguments: --workspace --all-features
