@@ -14,18 +14,26 @@ use_programs() {
     export PROGRAMS
 }
 
+# passes_tests COMMAND..: also fails if the command runs no test, for example after a rename.
+passes_tests() {
+    "$@" | tee "$work/$step.tests"
+    grep -q '^test result: ok\. [1-9]' "$work/$step.tests" || { echo "no test has run" >&2; return 1; }
+}
+
 # in_test_programs FOLDER ARGUMENT..: runs the test programs of all packages in a folder. `cargo test --package`
 # would build them again, with fewer features in their dependencies.
 in_test_programs() {
-    local package program has_run=false
     use_programs
+    passes_tests run_test_programs "$@"
+}
+
+run_test_programs() {
+    local package program
     while read -r -u 3 program package; do
         [[ $package/ == "$1"/* ]] || continue
         echo "-- $package: ${program##*/}"
-        (cd "$package" && CARGO_MANIFEST_DIR=$PWD RUST_TEST_THREADS=${RUST_TEST_THREADS:-4} "$program" "${@:2}")
-        has_run=true
+        (cd "$package" && CARGO_MANIFEST_DIR=$PWD RUST_TEST_THREADS=${RUST_TEST_THREADS:-4} "$program" "${@:2}") || return
     done 3<"$PROGRAMS/tests/all"
-    $has_run || { echo "no package in $1 has tests" >&2; return 1; }
 }
 
 # Prints the names of the tests that `.ci/run` leaves to `.ci/long`.

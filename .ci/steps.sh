@@ -3,17 +3,25 @@
 work=$(mktemp -d)
 touch "$work/times"
 lanes=()
-# Each lane writes its exit status here.
-mkfifo "$work/ends"
-exec 9<>"$work/ends"
 trap clean_up EXIT
+trap 'exit 130' INT
+# A lane that fails sends this signal.
+trap 'status=1; finish' USR1
 
-# After a failure, ends the steps in the background.
-clean_up() {
-    local lane
-    for lane in "${lanes[@]}"; do
-        kill -- "-$lane" 2>/dev/null || true
+# descendants PID: prints the processes below one. A process group would miss the commands of `timeout`.
+descendants() {
+    local child
+    for child in $(pgrep -P "$1"); do
+        echo "$child"
+        descendants "$child"
     done
+}
+
+# After a failure or a signal, ends the running steps.
+clean_up() {
+    trap '' USR1
+    kill $(descendants $$) 2>/dev/null || true
+    wait
     rm -rf "$work"
 }
 
@@ -22,14 +30,19 @@ attempt() {
     local name=${1%%:*} part=() result=ok seconds user system TIMEFORMAT='%0R %0U %0S'
     [ "$name" = "$1" ] || part=("${1#*:}")
     printf '\n== %s\n' "$1"
-    set +e
-    # The outer subshell keeps the CPU time of other steps out of this one.
-    (time { (set -e; step=$1; "step_$name" "${part[@]}") 2>&3; }) 3>&2 2>"$work/$1.time"
-    status=$?
-    set -e
+    # The outer subshell keeps the CPU time of other steps out of this one. Only `wait` lets a signal end the script at once.
+    (
+        # The shell ignores these signals in the background, and the programs of a step would inherit that.
+        trap - INT QUIT
+        set +e
+        time { (set -e; step=$1; "step_$name" "${part[@]}") 2>&3; }
+    ) 3>&2 2>"$work/$1.time" &
+    status=0
+    wait $! || status=$?
     [ ! -e "$work/$1.skipped" ] || result=skipped
     [ $status = 0 ] || result=FAILED
-    read -r seconds user system < <(tail -n 1 "$work/$1.time")
+    # A killed step has no times.
+    read -r seconds user system < <(tail -n 1 "$work/$1.time") || seconds=0
     printf '== %s, %d s: %s\n' $result "$seconds" "$1"
     printf '%6d %6d  %-8s %s\n' "$seconds" $((user + system)) $result "$1" >>"$work/times"
 }
@@ -58,38 +71,34 @@ check_names() {
     done
 }
 
-# begin NICENESS STEP..: starts a lane, which runs steps one after the other in the background, up to the first failure. The
-# output of a step appears at its end.
+# begin NICENESS STEP..: starts a lane, which runs steps one after the other in the background. A failure ends the
+# script. The output of a step appears at its end.
 begin() {
     local name
-    # A process group of its own lets `clean_up` end all processes of the lane.
-    set -m
     {
-        trap 'echo $? >&9' EXIT
+        trap - INT QUIT
+        trap '[ $? = 0 ] || kill -USR1 $$' EXIT
         renice "$1" -p $BASHPID >/dev/null || true
         for name in "${@:2}"; do
             echo "== started: $name"
-            attempt "$name" >"$work/$name.log" 2>&1 9>&-
+            attempt "$name" >"$work/$name.log" 2>&1
             cat "$work/$name.log"
             [ $status = 0 ] || exit 1
         done
-    } </dev/null &
+    } &
     lanes+=($!)
-    set +m
 }
 
-# Waits for all lanes, and ends the script as soon as one fails.
 await_lanes() {
     local lane
     for lane in "${lanes[@]}"; do
-        read -r -u 9 status
-        [ "$status" = 0 ] || finish
+        wait "$lane" || { status=1; finish; }
     done
-    lanes=()
 }
 
 # Prints the results, and ends the script.
 finish() {
+    trap '' USR1
     printf '\nSeconds of each step; those of different lanes overlap.\n%6s %6s\n' time CPU
     cat "$work/times"
     find "$work" -maxdepth 1 -name '*.skipped' -exec cat {} +
