@@ -1,7 +1,7 @@
 //! Helpers for the tests and benchmarks of all packages.
 //!
 //! The unit tests of the library must not depend on this crate, because Cargo would then compile the library twice for
-//! them. They include [`ca`], [`log`] and [`seeds`] by path, so these modules must not use the library.
+//! them. They include [`ca`], [`log`] and [`test_env`] by path, so these modules must not use the library.
 
 #![allow(missing_docs, missing_debug_implementations, reason = "only tests use this crate")]
 
