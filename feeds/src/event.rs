@@ -43,6 +43,9 @@ pub enum Change<T> {
 #[non_exhaustive]
 pub enum Gap {
     /// The publisher has discarded publications before the subscription has read them.
+    ///
+    /// With guests, this gap also stands for publications that may be lost between a guest and its gate.
+    /// `Feed::allow_publishing` and `Feed::allow_subscribing` describe these cases.
     #[error("subscriber has fallen behind the history of the publisher")]
     Overrun,
     /// This build cannot read a value.
@@ -57,6 +60,10 @@ pub enum Gap {
     #[error("publisher has ended, and its last publications may be missing")]
     PublisherLost,
     /// This node is a guest, and could not resume its subscription after it had lost its gate.
+    ///
+    /// The latest values follow. A subscription cannot resume if it has more than 4,096 publishers, or if the guest or
+    /// the gate has a version before 0.1.4. A reconnect also causes this gap if the feed has no publisher, because one
+    /// may have started and ended during the outage.
     #[error("guest was disconnected from its gate")]
     Reconnected,
 }

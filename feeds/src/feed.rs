@@ -25,8 +25,17 @@ const DEFAULTS: Settings = Settings {
 
 /// Name of a feed, with the type of its values and the settings of its publishers.
 ///
-/// A feed need not be created. Any number of nodes publish to it and subscribe to it, in any order. Each subscribing node
-/// has a connection to each publishing node.
+/// A feed need not be created. Any number of nodes publish to it and subscribe to it, and they can start in any order.
+/// Clients behind a NAT or a tunnel need no further code, but hidden nodes cannot use feeds.
+///
+/// Two builds read each other's values by the names of the fields. A test with [`FeedShapes`] finds an edit of the type
+/// that the other build could not read.
+///
+/// # Number of nodes
+///
+/// Each subscribing node has a connection to each publishing node, and receives its own copy of a value. Feeds
+/// therefore do not suit hundreds of nodes that all publish to each other. Use them with few publishers, with few
+/// subscribing nodes, or with up to about 100 of each.
 #[doc(alias = "pubsub", alias = "subject", alias = "topic")]
 pub struct Feed<T> {
     /// Has the rules for the name, which becomes a part of the names of groups.
@@ -70,11 +79,15 @@ impl<T> Feed<T> {
         self
     }
 
-    /// Sets the memory for the newest publications of each publisher, in bytes. The default is 8 MiB.
+    /// Sets the memory for the *history*, in bytes: the newest publications that each publisher keeps. The default is 8
+    /// MiB.
     ///
-    /// A subscription that falls further behind gets a [gap](crate::Gap::Overrun). A publication takes its key, its encoded
-    /// value and 66 bytes. The newest one is kept regardless of its size. With [`keep_latest`](Self::keep_latest), older
-    /// removals may take the same memory again.
+    /// A subscription that was cut off or reads slowly continues from the history. If it falls further behind, it gets
+    /// a [gap](crate::Gap::Overrun). All keys of a publisher share the history, so busy keys outside the pattern of a
+    /// subscription also shorten the outage that it can bridge.
+    ///
+    /// A publication takes its key, its encoded value and 66 bytes. The newest one is kept regardless of its size. With
+    /// [`keep_latest`](Self::keep_latest), older removals may take the same memory again.
     #[must_use]
     pub const fn history_size(mut self, bytes: usize) -> Self {
         self.settings.history_size = bytes;
@@ -109,10 +122,27 @@ impl<T: Message> Feed<T> {
         Publisher::start(node, self.name(), self.settings)
     }
 
-    /// Subscribes to the keys that match a pattern, at all present and later publishers. Await the returned [`Subscribe`].
+    /// Subscribes to the keys that match a pattern, at all present and later publishers. Await the returned
+    /// [`Subscribe`].
     ///
-    /// A pattern is a [key](Publisher::publish) whose segments may be wildcards: `*` matches one segment, and a final `**`
-    /// any number of them, including none.
+    /// A pattern is a [key](Publisher::publish) whose segments may be wildcards. A `*` matches one segment, and a final
+    /// `**` matches any number of segments, including none.
+    ///
+    /// | pattern | matches | does not match |
+    /// |---|---|---|
+    /// | `north/oslo` | `north/oslo` | `north/oslo/freezer` |
+    /// | `*/oslo/*` | `north/oslo/freezer` | `north/oslo` |
+    /// | `north/**` | `north`, `north/oslo/freezer` | `northeast` |
+    ///
+    /// # Traffic
+    ///
+    /// The publisher filters by the patterns, and sends a value once to each node, however many subscriptions that node
+    /// has. A subscription gets a copy of its own only while it catches up, or while it overtakes the backlog of
+    /// another subscription.
+    ///
+    /// A publisher keeps up to 16 MiB of patterns for one subscribing node, and all publishers of a node together keep
+    /// up to 64 MiB. Beyond that, the subscribing node receives all keys and filters them itself. This costs traffic,
+    /// but the subscriptions return the same events.
     pub fn subscribe(&self, node: &Node, pattern: impl AsRef<str>) -> Subscribe<T> {
         Subscribe::new(node, self.name(), pattern.as_ref())
     }
@@ -120,8 +150,12 @@ impl<T: Message> Feed<T> {
     /// Returns a map of the latest values that match a [pattern](Self::subscribe), which keeps itself current.
     ///
     /// Waits until the map has the values of the publishers that this node knows and can reach, at any rate of updates.
-    /// [`Latest::is_complete`] returns false while it lacks the values of another publisher.
-    /// [`Node::health`] names a publisher whose own declaration lacks `keep_latest`.
+    /// Like [`Subscribe`], it continues without an unresponsive publisher, but only after another publisher has
+    /// responded or the unresponsive one has turned out to be unreachable. [`Latest::is_complete`] returns false while
+    /// the map lacks the values of a known publisher.
+    ///
+    /// Each publisher must also declare the feed with [`keep_latest`](Self::keep_latest). [`Node::health`] names a
+    /// publisher whose values are missing because its declaration lacks that setting.
     ///
     /// # Errors
     /// [`FeedError::NoLatestValues`] without [`keep_latest`](Self::keep_latest), and the errors of [`Subscribe`].

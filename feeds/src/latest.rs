@@ -25,14 +25,35 @@ use crate::task::Task;
 
 /// The latest value of each key that matches a pattern, created by [`Feed::latest`](crate::Feed::latest).
 ///
-/// A task keeps the map current until it is dropped, so it need not be polled. Put it into an `Arc` to share it. It is also a
-/// [`Stream`] of its [changes](Self::next).
+/// A task keeps the map current until it is dropped, so it need not be polled. Put it into an `Arc` to share it. It is
+/// also a [`Stream`] of its [changes](Self::next). A value that this build cannot decode counts as removed.
 ///
-/// The map has a key while any publisher has it. Among several values, it prefers the value received last from a
-/// current publisher. The values of an unreachable publisher stay as [outdated](Self::is_outdated), until that publisher
-/// returns or is known to have ended, unless another one has replaced them.
-/// On a slow path, the map skips replaced values.
-/// A value that this build cannot decode counts as removed.
+/// # Unreachable publishers
+///
+/// When a publisher is cut off or has crashed, its values stay in the map and become [outdated](Self::is_outdated).
+/// With default settings, this takes about 5 to 11 seconds. The values become current again when the publisher returns.
+///
+/// The values of a crashed publisher are removed when its node restarts with the same name and port. Otherwise they
+/// stay until the cluster forgets the dead node, which is 10 minutes after its death by default
+/// (`membership.dead_retention` in the configuration). So give the node of a publisher a fixed port.
+///
+/// # Several publishers of one key
+///
+/// The map has a key while any publisher has it. Among several values, it prefers the one that it has received last
+/// from a publisher that it can reach. Publishers have no common order, so two nodes may then show different values.
+///
+/// When a publisher removes the newer value or ends, the older value of another publisher returns only if the node of
+/// that publisher responds. This keeps the replaced values of a dead publisher from reappearing.
+///
+/// # Slow paths
+///
+/// If the path to a publisher cannot carry all updates, the map skips the values that have been replaced in the
+/// meantime. The age of a value is then a few round trips, plus the time to send each changed key once over this map's
+/// share of the path.
+///
+/// The maps of one node that have the same pattern share one copy of each value. Maps with different patterns divide
+/// the path among them, and so do all maps of a guest. A map gets only a small share while a [`Subscription`] of its
+/// node to the same keys is behind, because that subscription needs each value.
 #[must_use = "dropping the map ends its subscription"]
 pub struct Latest<T> {
     shared: Arc<Mutex<Shared<T>>>,
@@ -133,15 +154,20 @@ impl<T: Clone> Latest<T> {
     }
 
     /// Returns whether the map has a key, but all publishers of it are interrupted, or this node has stopped.
+    ///
+    /// This says nothing about the age of a value: a key that a reachable publisher has stopped updating is not
+    /// outdated. Put a time into the value if its age matters.
     pub fn is_outdated(&self, key: &str) -> bool {
         let shared = lock(&self.shared);
         shared.table.is_outdated(key) || shared.has_stopped && shared.table.get(key).is_some()
     }
 
-    /// Returns whether the map has caught up with each publisher that it knows.
+    /// Returns whether the map has caught up with each publisher that it knows. Check this before you rely on the
+    /// absence of a key.
     ///
-    /// It has not while a publisher is unresponsive, still sends its keys, or adds keys faster than the path carries them, and after
-    /// this node has stopped. A missing key may then exist.
+    /// The map is incomplete while a publisher is unresponsive, still sends its keys, or adds keys faster than the path
+    /// carries them. It is also incomplete after this node has stopped. A missing key may then exist.
+    /// [`next`](Self::next) returns only for keys, and not when the result of this method changes.
     ///
     /// The map knows no publisher whose node was declared dead before this node first subscribed.
     pub fn is_complete(&self) -> bool {

@@ -27,8 +27,30 @@
 //! | a map of the latest values | [`Feed::latest`] |
 //! | also removals, and the state of each publisher | [`Subscription`] |
 //!
-//! The manual is `docs/guide/feeds.md` in the package `distribute`. The feature `metrics` exports gaps and lag, and the feature
-//! `guests` opens feeds to guests.
+//! # Features
+//!
+//! - `guests` lets guests publish and subscribe through their gate. Both the guests and the gates need this feature.
+//!   See `Feed::allow_publishing` and `Feed::allow_subscribing`.
+//! - `metrics` exports the metrics below through the crate `metrics`.
+//! - `aws-lc-rs`, which is the default, and `ring` select the TLS provider of [`distribute`].
+//!
+//! # Metrics
+//!
+//! Each metric has the labels `node` and `feed`. A subscribing node counts its gaps in `distribute_feeds_gaps_total`.
+//! The label `reason` of that counter names the variant of [`Gap`]: `overrun`, `undecodable`, `publisher_lost` or
+//! `reconnected`.
+//!
+//! A publishing node updates the following gauges every 5 seconds. If it has several publishers of one feed, each gauge
+//! has the highest value among them. [`Publisher::stats`] returns the figures of a single publisher.
+//!
+//! | gauge | meaning |
+//! |---|---|
+//! | `distribute_feeds_lag` | Number of publications by which the slowest live subscriber is behind. |
+//! | `distribute_feeds_history` | Number of publications in the history. A higher lag can cause a gap. |
+//! | `distribute_feeds_subscribers` | Number of subscribing nodes. |
+//! | `distribute_feeds_latest_bytes` | Memory of the latest values, which [`Feed::max_latest_size`] limits. |
+//!
+//! The log events of this crate have the target `distribute::feeds`.
 
 // Handles of the user.
 mod feed;

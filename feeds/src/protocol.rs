@@ -1,4 +1,4 @@
-//! The call of a subscribing node to a publisher. `docs/protocol.md` describes its order.
+//! The call of a subscribing node to a publisher. `docs/contributing/protocol.md` describes its order.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -20,9 +20,18 @@ use crate::{BoxFuture, serve};
 
 /// Publishes values to a feed, created by [`Feed::publisher`](crate::Feed::publisher). Clones are the same publisher.
 ///
-/// The publisher ends when its last clone is dropped, or when its node has finished its work in a drain or shutdown. It then
-/// waits up to 2 s and 40 round trips for its subscribers, and **its values end with it**. A dropped publisher stays until it is
-/// 1 s old, so that recent subscribers find it. Like a [`Node`], it keeps its node running.
+/// **The values are only in the memory of the publisher, and end with it.** Keep lasting state elsewhere, for example
+/// in entities, and publish it again after a restart. Like a [`Node`], a publisher keeps its node running.
+///
+/// # The end of a publisher
+///
+/// The publisher ends when its last clone is dropped, or when its node has finished its work in a drain or shutdown. It
+/// then waits for its subscribers to receive the last publications, for up to 2 seconds plus at most 40 round trips. If
+/// they are still behind, it logs the warning `publisher ends before its subscribers have caught up`. A dropped
+/// publisher also stays until it is 1 second old, so that recent subscribers find it.
+///
+/// A short program must therefore call [`Node::shutdown`] before it exits. If it has much data for a slow path, it
+/// should first call [`flush`](Self::flush) with a longer [timeout](Flush::timeout).
 #[must_use = "the values of a publisher end when it is dropped"]
 pub struct Publisher<T> {
     pub(crate) raw: Arc<RawPublisher>,

@@ -27,13 +27,29 @@ use crate::{BoxFuture, TARGET};
 
 /// The start of a subscription, created by [`Feed::subscribe`](crate::Feed::subscribe). Await it.
 ///
-/// It waits until the node is [ready](Node::ready), without a timeout. It then waits for each known publisher, unless its node is
-/// unresponsive. The subscription gets the latest values, and each publication after that wait. A publisher that responds or
-/// appears later sends its publications since the start of the subscription.
+/// It waits until the node is [ready](Node::ready), without a timeout. On a guest, this includes the wait for a gate
+/// and for a valid credential. It then waits for each known publisher, so that the subscription gets each publication
+/// after that wait.
+///
+/// It does not wait for a publisher whose node is unresponsive. On a fast network, it continues without that publisher
+/// after about a second at most, and it allows more time on paths with long round trips. The subscription reports the
+/// publisher as [`Change::Interrupted`], and its values follow later.
+///
+/// # The first values
+///
+/// A publisher that is known and reachable first sends its latest values, if the feed [keeps
+/// them](crate::Feed::keep_latest). With [`replay`](Self::replay), it also sends its history.
+///
+/// A publisher that appears or responds later sends its latest values, and its publications since the start of the
+/// subscription. With `replay`, it sends all its publications. If some of them are no longer in its history, the
+/// subscription receives a gap in their place.
+///
+/// The nodes find that start by comparing ages, so their clocks may differ. The start can be early by the time that one
+/// message takes, so a publication from just before the subscription may arrive too.
 ///
 /// # Errors
-/// [`FeedError::InvalidPattern`], [`FeedError::HiddenNode`], [`FeedError::Registry`] or [`FeedError::Shutdown`]. On a guest also
-/// [`FeedError::Refused`].
+/// [`FeedError::InvalidPattern`], [`FeedError::HiddenNode`], [`FeedError::Registry`] or [`FeedError::Shutdown`]. On a
+/// guest also [`FeedError::Refused`].
 ///
 /// # Cancel safety
 /// Dropping the future ends the subscription.
@@ -214,12 +230,29 @@ impl Drop for RawSubscription {
 
 /// The events of all publishers of a feed for one pattern. Also a [`Stream`]. Dropping it unsubscribes.
 ///
-/// It receives the matching publications of each publisher once and in order, or a [`Change::Gap`] before the next one. Only
-/// [`Change::Cleared`] starts that order again. Publishers have no common order.
+/// It receives the matching publications of each publisher once and in order. If some may be missing, it receives a
+/// [`Change::Gap`] before the next one, and continues. Publishers have no common order.
 ///
-/// It buffers 4 MiB, plus at most two pages for each publisher. A slower reader continues from the histories of the
-/// publishers, and delays neither them nor other subscriptions. While the buffer is full, one [`Gap::PublisherLost`] stands for
-/// all publishers that start and end. Like a [`Node`], a subscription keeps its node running.
+/// Keep your state separately for each [publisher](FeedEvent::publisher), because two of them can have the same key.
+/// Each publisher causes events about its state, even if none of its keys matches the pattern. Like a [`Node`], a
+/// subscription keeps its node running.
+///
+/// # Slow readers
+///
+/// A subscription buffers 4 MiB, and a little more for each publisher whose values are already on their way. A slower
+/// reader continues from the [histories](crate::Feed::history_size) of the publishers. It delays neither the publishers
+/// nor other subscriptions, also on a slow path. While the buffer is full, one [`Gap::PublisherLost`] stands for all
+/// publishers that start and end.
+///
+/// # Outages
+///
+/// A subscription that was cut off also continues from the histories. After an outage of any length, only the latest
+/// values and a [replay](Subscribe::replay) can arrive a second time, and [`Change::Cleared`] precedes them. A
+/// publisher that both starts and ends during a partition causes no event on the other side.
+///
+/// The values of a publisher are also missing while one of the two nodes is at its limit of streams, such as
+/// `rpc.max_streams_per_peer`. [`Node::health`] then names that publisher, and the node logs the warning `values of a
+/// feed are missing`.
 #[must_use = "dropping a subscription ends it"]
 pub struct Subscription<T> {
     raw: RawSubscription,

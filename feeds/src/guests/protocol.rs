@@ -1,4 +1,4 @@
-//! The calls of a guest to its gate. `docs/protocol.md` describes their order.
+//! The calls of a guest to its gate. `docs/contributing/protocol.md` describes their order.
 
 use std::time::Duration;
 

@@ -30,15 +30,61 @@ const SHARES: usize = 64;
 const MAX_GAP_PATTERNS: usize = 16;
 
 impl<T: Message> Feed<T> {
-    /// Lets the guests of a gate publish to this feed, if they may call `feed.NAME.publish`. Needs the feature `guests`.
+    /// Lets the guests of a gate publish to this feed, if their credential allows calls of `feed.NAME.publish`.
     ///
-    /// `keys` returns the [patterns](Self::subscribe) of the keys that a guest may write, as in
-    /// `|guest| [format!("{guest}/**")]`. The gate decodes each value, and publishes it with one publisher of its member. It
-    /// removes the latest values of a guest when that publisher or session of the guest ends. It calls `keys` for each batch and
-    /// every 5 s, and also removes the values that are no longer allowed. They return when they are allowed again.
+    /// Requires the feature `guests`.
     ///
-    /// Each guest has a 64th of [`max_latest_size`](Self::max_latest_size), and the
-    /// [rate](distribute::guest::GateBuilder::max_rate) of the gate.
+    /// `keys` returns the [patterns](Self::subscribe) of the keys that a guest may write, as in `|guest|
+    /// [format!("{guest}/**")]`. The guest uses [`publisher`](Self::publisher) as usual. The gate publishes the values
+    /// of all its guests with one publisher of its member, so subscribers do not see which guest has sent a value. Put
+    /// the name of the guest into the key.
+    ///
+    /// The gate decodes each value, and encodes it again with its own type, which drops unknown fields. So **upgrade
+    /// the gates first** when you add a field to the value.
+    ///
+    /// # Latest values
+    ///
+    /// The gate removes the latest values of a guest when the publisher or the session of that guest ends, and they
+    /// return when the guest reconnects. If the gate crashes, they are [outdated](crate::Latest::is_outdated) until
+    /// then.
+    ///
+    /// Write each key from only one publisher. A gate keeps one value for each key, and that value ends with the
+    /// publisher that has written it last.
+    ///
+    /// # Limits and rejected values
+    ///
+    /// The latest values of all guests share [`max_latest_size`](Self::max_latest_size), and each guest can use 1/64 of
+    /// it, which is 1 MiB by default. The [rate](distribute::guest::GateBuilder::max_rate) of the gate also applies.
+    /// Each publisher takes one of the streams that a guest may open (`rpc.max_streams_per_peer` of the gate).
+    ///
+    /// [`Publisher::publish`] does not wait for the gate, so the next [`Publisher::flush`] reports a rejected value, as
+    /// [`FeedError::Refused`]. The key keeps its earlier value. After many rejected keys, the publisher of the guest
+    /// rejects such keys itself, to save traffic. `flush` still reports them, but the statistics of the gate no longer
+    /// count them.
+    ///
+    /// # Changing the patterns
+    ///
+    /// `keys` may return other patterns at any time. The gate calls it whenever publications arrive and every 5
+    /// seconds, so it must be quick. The gate removes the latest values that a guest may no longer write. If that guest
+    /// later gets another pattern, all its values disappear and return as in a reconnect, including the ones that are
+    /// allowed again.
+    ///
+    /// # Reconnects and gaps
+    ///
+    /// After a reconnect, the new gate asks the earlier one which publications it has accepted, and the guest sends
+    /// only the others. Each gate is a separate publisher, so the values that a cut-off gate has accepted can reach
+    /// subscribers after later values of the same guest.
+    ///
+    /// Publications can be lost in three cases, so use a queue if each message counts. Subscribers then receive
+    /// [`Gap::Overrun`](crate::Gap::Overrun), and only the latest values arrive again:
+    ///
+    /// - The earlier gate is lost before it has confirmed the last batch of the guest, which has up to 100
+    ///   publications.
+    /// - Publications leave the [history](Self::history_size) of the guest before it can send them.
+    /// - The feed has [`keep_latest`](Self::keep_latest), and the guest is so far behind that it skips replaced values.
+    ///
+    /// Such a gap reaches the subscriptions whose patterns can match the keys of that publisher. For example, if it has
+    /// used the keys `a/x` and `a/y`, the gap concerns all keys of `a/*`.
     ///
     /// # Errors
     /// [`FeedError::Registry`] if it was called before, and the errors of [`publisher`](Self::publisher).

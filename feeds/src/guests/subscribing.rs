@@ -33,11 +33,50 @@ const QUIET_TIME: Duration = Duration::from_millis(20);
 const LAST_EVENTS_TIMEOUT: Duration = Duration::from_millis(500);
 
 impl<T> Feed<T> {
-    /// Lets the guests of a gate subscribe to this feed, if they may call `feed.NAME.subscribe`. Needs the feature `guests`.
+    /// Lets the guests of a gate subscribe to this feed, if their credential allows calls of `feed.NAME.subscribe`.
     ///
-    /// `keys` returns the [patterns](Self::subscribe) of the keys that a guest may read, as in `|_| ["**"]`. The pattern of a
-    /// subscription must lie within one of them. The gate calls `keys` every 5 s for each subscription, and interrupts that while
-    /// it is not allowed. It buffers 1 MiB for a subscription and 2 MiB for a map, and no publisher waits for either.
+    /// Requires the feature `guests`.
+    ///
+    /// `keys` returns the [patterns](Self::subscribe) of the keys that a guest may read, as in `|_| ["**"]`. The guest
+    /// uses [`subscribe`](Self::subscribe) and [`latest`](Self::latest) as usual. The pattern of its subscription must
+    /// lie within one of the allowed patterns, or its start fails with [`FeedError::Refused`].
+    ///
+    /// # Limits
+    ///
+    /// The gate buffers 1 MiB for each subscription. A map has 1 MiB more, in which new values replace the unsent ones.
+    /// No publisher waits for a guest, not even in [`flush`](crate::Publisher::flush).
+    ///
+    /// Each subscription takes one of the streams that a guest may open (`rpc.max_streams_per_peer` of the gate). Its
+    /// start counts as 10 messages towards the [rate](distribute::guest::GateBuilder::max_rate) of the gate.
+    ///
+    /// # Changing the patterns
+    ///
+    /// `keys` may return other patterns at any time. The gate calls it every 5 seconds for each subscription, so it
+    /// must be quick. A subscription that is no longer allowed receives
+    /// [`Change::Interrupted`](crate::Change::Interrupted), and the guest logs the warning `gate refuses a feed`. A map
+    /// keeps its values as [outdated](crate::Latest::is_outdated). Both continue when they are allowed again. The
+    /// subscriptions and maps of a revoked guest wait in the same way.
+    ///
+    /// # Reconnects
+    ///
+    /// After a reconnect to any gate, a subscription continues from the [histories](Self::history_size) of the
+    /// publishers. A map becomes outdated when the guest notices the loss of its gate, and keeps its values until it
+    /// has the latest ones. A subscription receives a gap in these cases:
+    ///
+    /// - [`Gap::Overrun`](crate::Gap::Overrun) if its position has left the history. This can also happen when no
+    ///   matching value was lost, because the gate updates the position of an idle subscription only from time to time.
+    ///   To avoid it, make the history much longer than the outages that you expect.
+    /// - [`Gap::PublisherLost`](crate::Gap::PublisherLost) if a publisher has ended during the outage, because its
+    ///   history ends with it.
+    /// - [`Gap::Reconnected`](crate::Gap::Reconnected) if it cannot resume at all.
+    ///
+    /// Like a member in a partition, a guest learns nothing of a publisher that both starts and ends during an outage.
+    ///
+    /// # Shutdown
+    ///
+    /// If the member of the gate has a publisher of this feed when it stops, the gate keeps the subscriptions open, so
+    /// that they still receive the publications of `stopping` hooks. This takes up to 40% of the member's
+    /// `Config::shutdown_timeout`, which is 2 seconds by default. The gate serves no calls in that time.
     ///
     /// # Errors
     /// [`FeedError::Registry`] if it was called before, [`FeedError::HiddenNode`] or [`FeedError::Shutdown`].

@@ -29,8 +29,8 @@ async fn gaps_and_lag_are_metrics() {
     sleep(secs(1)).await;
     assert_eq!(gauge("subscribers"), 0.0);
 
-    let guide = include_str!("../../../docs/guide/feeds.md");
+    let docs = include_str!("../../src/lib.rs");
     for name in recorder.values().keys().filter_map(|key| key.split(' ').next()) {
-        assert!(!name.starts_with("distribute_feeds") || guide.contains(name), "the guide lacks the metric {name}");
+        assert!(!name.starts_with("distribute_feeds") || docs.contains(name), "the rustdoc lacks the metric {name}");
     }
 }
