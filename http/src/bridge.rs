@@ -30,16 +30,42 @@ const MAX_TIMEOUT: Duration = Duration::from_secs(365 * 24 * 3600);
 
 /// Builder of an axum router whose routes are typed handlers. `U` is the type of an authenticated user.
 ///
-/// Each route is `POST /NAME` with a JSON body; an empty one counts as `null`. Each request runs a clone of its handler, with the user and the decoded body.
-/// A valid header `traceparent` continues its trace.
+/// Each route is `POST /NAME` with a JSON body, and an empty body counts as `null`. Each request runs a clone of its
+/// handler, with the user and the decoded body. A valid header `traceparent` continues its trace. Only the handlers
+/// that you add are exposed.
+///
+/// JavaScript rounds integers above 2^53, so send large ids as strings. NaN and infinite floats arrive as `null`.
+///
+/// # Security
+///
+/// The function `authenticate` of [`new`](Self::new) only identifies the user. Each handler must decide whether that
+/// user may make its request.
+///
+/// - Callees see only the node of the bridge as their caller, so pass the user as an argument.
+/// - Build keys and patterns from [`Segment`](crate::Segment)s, so that a user cannot add a wildcard.
+/// - If users share a key of a queue, put the user into each message id. Otherwise one user can suppress the message of
+///   another.
+/// - An exposed bridge can run on a guest, whose credential then limits what it can do. It cannot reach entities from
+///   there.
+///
+/// # Deployment
+///
+/// The bridge has no TLS, no CORS, and no limits on the requests or connections of each client. Add them with `tower`
+/// or at the ingress. **Use HTTP/2 at the ingress.** With HTTP/1.1, six open streams in the tabs of a browser block
+/// each further request to that host.
+///
+/// The values that a handler publishes to a feed belong to the node of the bridge, and end with it. Two bridges behind
+/// a load balancer would keep different latest values for one key. So publish latest values through one node, or keep
+/// them in an entity.
 ///
 /// # Cancel safety
-/// A handler is dropped at the [timeout](Self::timeout), and when its client disconnects. Let it make one change, as its last
-/// step. The effect of its failure is then also the effect of the request.
+/// A handler is dropped at the [timeout](Self::timeout), and when its client disconnects. Let it make one change, as
+/// its last step. The effect of its failure is then also the effect of the request. If you need to change a state and
+/// send a message, let an entity do both in one call, with `EntityContext::send`.
 ///
 /// # Panics
-/// Adding a route panics if its name is taken or invalid. A name starts with an ASCII letter, and continues with letters,
-/// digits, `_`, `-`, `.` and `/`.
+/// Adding a route panics if its name is taken or invalid. A name starts with an ASCII letter, and continues with
+/// letters, digits, `_`, `-`, `.` and `/`.
 #[must_use = "a bridge does nothing until its router is served"]
 pub struct Bridge<U> {
     shared: Shared<U>,
@@ -49,8 +75,13 @@ pub struct Bridge<U> {
 impl<U: Clone + PartialEq + Send + 'static> Bridge<U> {
     /// Creates a bridge without routes. It keeps the node running, and ends its streams when the node drains.
     ///
-    /// `authenticate` gets the head of each request, before the body is read. For an open stream, it runs again every 60 s with
-    /// the same head. The stream ends if it then fails, or returns an unequal user.
+    /// `authenticate` gets the head of each request, before the body is read. [`bearer_token`](crate::bearer_token)
+    /// reads a token from it. For a server without a login, listen on 127.0.0.1 and pass
+    /// [`localhost`](crate::localhost).
+    ///
+    /// For an open stream, `authenticate` runs again every 60 seconds with the same head. The stream ends if it then
+    /// fails, or returns a different user. The handler does not run again, so put the permissions into the user: a
+    /// change of them then ends the stream. Cache the tokens if streams must outlast an outage of your accounts.
     pub fn new<A, F>(node: &Node, authenticate: A) -> Self
     where
         A: FnOnce(Parts) -> F + Clone + Send + Sync + 'static,
@@ -97,6 +128,9 @@ impl<U: Clone + PartialEq + Send + 'static> Bridge<U> {
     }
 
     /// Adds a route that responds with the value of its handler.
+    ///
+    /// If the value is a `Result`, use [`try_call`](Self::try_call). This method would send `{"Err": ..}` with status
+    /// 200.
     #[track_caller]
     pub fn call<H, R, F, T>(self, name: &str, handler: H) -> Self
     where
@@ -112,8 +146,8 @@ impl<U: Clone + PartialEq + Send + 'static> Bridge<U> {
 
     /// Adds a route whose value is a `Result`, such as that of a method with an error type of its own.
     ///
-    /// `Ok` is the response. `Err` becomes the field `error` of a failure with status 422. Its effect is `Done`, because the
-    /// method has run.
+    /// `Ok` is the response. `Err` becomes the field `error` of a failure with status 422 and the code `rejected`. Its
+    /// effect is `Done`, because the method has run, although it may have changed nothing.
     #[track_caller]
     pub fn try_call<H, R, F, T, E>(self, name: &str, handler: H) -> Self
     where
@@ -136,10 +170,23 @@ impl<U: Clone + PartialEq + Send + 'static> Bridge<U> {
 
     /// Adds a route that responds with the stream of its handler, as server-sent events.
     ///
-    /// Each value is an event `item`, and a comment follows each 15 s of silence. The last event is `end`, or `failure` with the
-    /// effect `Unknown`. A response without either has also failed.
+    /// The handler can return any stream of results. The module `events` has adapters for live views and feeds, with
+    /// the features `entities` and `feeds`. A streaming call fails by default when it has been quiet for 5 seconds, so
+    /// give it `idle_timeout(None)` if its responses can be rare.
     ///
-    /// The stream is dropped at its first error, when its client disconnects or takes no event for 30 s, when its
+    /// | event | data |
+    /// |---|---|
+    /// | `item` | One value of the stream, as JSON. |
+    /// | `end` | `null`. The stream is complete, and this is its last event. |
+    /// | `failure` | The JSON of a [`Failure`]. This is the last event too. |
+    ///
+    /// A response that ends without `end` or `failure` has also failed. A quiet stream has a comment every 15 seconds,
+    /// so that clients and proxies see that it is alive.
+    ///
+    /// The effect in a `failure` event is always `unknown`, because the handler has run. A stream that only reads can
+    /// simply start again, but it misses the values in between. A receiver that needs each message should use a queue.
+    ///
+    /// The stream is dropped at its first error, when its client disconnects or takes no event for 30 seconds, when its
     /// [credentials](Self::new) end, when the node drains, and when [`serve`](crate::serve) stops.
     #[track_caller]
     pub fn events<H, R, F, S, T, E>(self, name: &str, handler: H) -> Self
@@ -170,11 +217,17 @@ impl<U: Clone + PartialEq + Send + 'static> Bridge<U> {
     ///
     /// serde can read a type differently than it writes it. So the schema of `Order` is named `OrderInput` in requests. Types with
     /// equal names are numbered; name a generic one with `#[schemars(rename = "PageOf{T}")]`.
+    ///
+    /// From this document, `openapi-python-client` and `openapi-typescript` generate typed clients for the calls. They
+    /// work best if each request is a struct.
     pub fn openapi(&self) -> serde_json::Value {
         openapi::describe(self.routes.iter().map(|(signature, _)| signature))
     }
 
     /// Returns the router. Beside the routes it has only `GET /openapi.json`, which also needs authentication.
+    ///
+    /// A request for an unknown route gets the plain 404 of axum, without JSON. Routes that you add to the router
+    /// yourself are not authenticated.
     pub fn router(self) -> Router {
         let document = (DOCUMENT.to_owned(), Action::Document(self.openapi()));
         let routes = self.routes.into_iter().map(|(signature, action)| (signature.name, action));

@@ -17,11 +17,38 @@ use crate::{JSON, TARGET};
 
 /// A request has failed. The client receives a status, and the JSON object `{code, message, effect}`.
 ///
-/// `?` converts the errors of `distribute`, entities and feeds, and keeps their effect. Their texts name nodes, keys and
-/// files, so they are only logged, and the client receives a fixed message with the trace id of that log event.
+/// The [effect](Effect) is `not_done`, `unknown` or `done`. **A client must decide by the effect whether it can repeat
+/// a request, and never by the status**, because a proxy also sends statuses such as 503. If a response has no such
+/// body, its effect is unknown.
 ///
-/// The constructors send their message as it is, and have the effect `NotDone` unless they state another.
-/// Plain axum handlers can also return a `Failure`.
+/// The constructors send their message as it is, and have the effect `NotDone` unless they state another. Plain axum
+/// handlers can also return a `Failure`.
+///
+/// # Errors of the cluster
+///
+/// `?` converts the errors of `distribute`, entities and feeds, and keeps their effect. Their texts name nodes, keys
+/// and files, so the client receives only a fixed message with a trace id. The log has that id and the cause, in the
+/// warning `request failed` of the target `distribute::http`. An error that only describes a mistake in the request,
+/// with status 400 or 413, is sent as it is.
+///
+/// # Statuses and codes
+///
+/// | status | `code` | cause |
+/// |---|---|---|
+/// | 400 | `invalid` | The JSON, a key or a pattern is invalid. Also [`Failure::invalid`]. |
+/// | 401 | `unauthenticated` | [`Failure::unauthenticated`] |
+/// | 403 | `denied` | [`Failure::denied`] |
+/// | 404 | `not_found` | [`Failure::not_found`] |
+/// | 405 | `wrong_method` | The method is not `POST`, or not `GET` for the OpenAPI document. |
+/// | 408 | `too_slow` | The body has not arrived within the [timeout](crate::Bridge::timeout). |
+/// | 413 | `too_large` | The body exceeds a [limit of the bridge](crate::Bridge::max_body_size) or of the cluster. |
+/// | 415 | `not_json` | The request lacks `Content-Type: application/json`, or its body is compressed. |
+/// | 422 | `rejected` | The `Err` of a [`try_call`](crate::Bridge::try_call), which is in the field `error`. |
+/// | 502 | `failed` | Any other error of the cluster, a panic, or [`Failure::other`]. |
+/// | 503 | `unavailable` | Nothing was done, and a later attempt may succeed. For example, a queue is full. |
+/// | 504 | `timeout` | There was no response in time. |
+///
+/// A request for an unknown route does not reach the bridge, so it gets a 404 without JSON.
 #[derive(Debug)]
 pub struct Failure {
     code: Code,

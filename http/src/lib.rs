@@ -21,8 +21,17 @@
 //! # Ok(()) }
 //! ```
 //!
-//! The manual is `docs/guide/http.md` in the package `distribute`. Enable the features `entities` and `feeds` if the
-//! handlers use these crates.
+//! Any server can run the router, and [`serve`] is one with settings for streams. Pages import the module
+//! [`javascript`].
+//!
+//! # Features
+//!
+//! Enable `entities` and `feeds` if your handlers use these crates. Without the features, `?` still converts their
+//! errors, but an invalid key or a large value does not get its own [status](Failure#statuses-and-codes).
+//!
+//! - `entities` adds `events::view` for the live views of entities, and `webhook` for the jobs of queues.
+//! - `feeds` adds `events::latest` and `events::values`.
+//! - `aws-lc-rs`, which is the default, and `ring` select the TLS provider of [`distribute`].
 
 // The builder, the server, and the work for one request.
 mod bridge;
@@ -58,6 +67,16 @@ pub use crate::values::{Empty, Segment};
 pub use crate::webhook::{JobBody, webhook};
 
 /// Handler for axum that returns the JavaScript module for pages: `router.route("/bridge.js", get(javascript))`.
+///
+/// A page needs this module for streams, because `EventSource` cannot send a token. Serve the page from the same origin
+/// as the bridge, unless you add CORS. The module has two functions:
+///
+/// - `call(url, request, options)` returns the response, or throws a failure with the fields of a [`Failure`].
+/// - `events(url, request, options)` yields the items of a stream, and throws its failure. With the option
+///   `onReconnect`, it passes the failure to that function and starts a new stream, unless the request is invalid or
+///   not permitted. A reconnect is always a gap.
+///
+/// The option `headers` can be an object, or a function if your tokens expire.
 ///
 /// The module has no dependencies, so a page with a build of its own can also copy it:
 ///

@@ -31,6 +31,9 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 /// - On Linux, a socket keeps few unsent bytes, so that a slow client skips old values. It closes after 60 s without progress.
 /// - On Unix, the process raises its limit of open files to 10,240, as far as it may. The usual limit is too low for 1,024 streams.
 ///
+/// With another server, await [`Node::drain`](distribute::Node::drain) in its shutdown signal. That ends the streams of
+/// the bridge, for which the server would otherwise wait.
+///
 /// # Cancel safety
 /// Dropping the future stops the server too, but does not wait.
 pub async fn serve(listener: TcpListener, router: Router, stop: impl Future) {

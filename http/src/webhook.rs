@@ -31,6 +31,8 @@ const EXCERPT_SIZE: usize = 200;
 const EXCERPT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// One run of a message, as a webhook receives it.
+///
+/// Requires the feature `entities`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[non_exhaustive]
 pub struct JobBody<T> {
@@ -53,17 +55,30 @@ impl<T> From<Job<T>> for JobBody<T> {
     }
 }
 
-/// Returns a handler for [`Consumer::run`](distribute_entities::queue::Consumer::run) that posts each job as a [`JobBody`], with
-/// the header `Authorization: Bearer TOKEN`.
+/// Returns a handler for [`Consumer::run`](distribute_entities::queue::Consumer::run) that posts each job as a
+/// [`JobBody`], with the header `Authorization: Bearer TOKEN`.
 ///
-/// **Only status 204 acknowledges the message**, because a login page or a default site returns 200. Each other result fails the
-/// attempt, also a redirect, and no connection within 10 s. The server may continue after the timeout of the consumer, so two
-/// runs of a message can overlap. Status 429 with `Retry-After: SECONDS` delays the message by 1 s to 1 h, without using an attempt.
+/// Requires the feature `entities`.
 ///
-/// The connection is not encrypted, and uses no proxy. For TLS, post a [`JobBody`] with a client of your own.
+/// The queue still provides order, concurrency and retries. The server must check the token. The connection is not
+/// encrypted and uses no proxy, so run the server beside the node. For TLS, post a [`JobBody`] with a client of your
+/// own.
+///
+/// # Responses
+///
+/// **Only status 204 acknowledges the message**, because a login page or a default site returns 200. So the server must
+/// also send 204 for a job that it gives up. Status 429 with `Retry-After: SECONDS` delays the message by 1 second to 1
+/// hour, without using an attempt.
+///
+/// Each other result fails the attempt, including a redirect and no connection within 10 seconds. A long outage of the
+/// server thus turns messages into dead letters, unless the consumer has `attempts(None)`.
+///
+/// A message can run more than once. Two runs can even overlap, because the server may continue after the timeout of
+/// the consumer. The server should therefore remember the [id](JobBody::id) of each job.
 ///
 /// # Errors
-/// [`ParseError`] if the URL does not start with `http://` or has a user, or if the token is empty or not visible ASCII.
+/// [`ParseError`] if the URL does not start with `http://` or has a user, or if the token is empty or not visible
+/// ASCII.
 pub fn webhook<T: Serialize>(
     url: &str,
     token: &str,

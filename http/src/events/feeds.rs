@@ -12,6 +12,8 @@ use serde::Serialize;
 use crate::Failure;
 
 /// A change of a map of latest values.
+///
+/// Requires the feature `feeds`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(tag = "type", rename_all = "snake_case")]
 #[schemars(rename = "LatestOf{T}")]
@@ -40,6 +42,8 @@ pub enum LatestEvent<T> {
 }
 
 /// A publication, or a gap between publications.
+///
+/// Requires the feature `feeds`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(tag = "type", rename_all = "snake_case")]
 #[schemars(rename = "ValueOf{T}")]
@@ -66,6 +70,8 @@ pub enum ValueEvent<T> {
 }
 
 /// Returns the events with which a client keeps a copy of a new map. A slow client skips replaced values.
+///
+/// Requires the feature `feeds`.
 pub fn latest<T: Clone>(mut map: Latest<T>) -> impl Stream<Item = Result<LatestEvent<T>, Failure>> {
     let mut is_complete = true;
     let changes = stream::poll_fn(move |context| {
@@ -92,6 +98,8 @@ pub fn latest<T: Clone>(mut map: Latest<T>) -> impl Stream<Item = Result<LatestE
 
 /// Returns each publication of a subscription, and the gaps. For a map, use [`latest`], which also removes the keys of a
 /// publisher that has ended.
+///
+/// Requires the feature `feeds`.
 pub fn values<T: Message>(subscription: Subscription<T>) -> impl Stream<Item = Result<ValueEvent<T>, Failure>> {
     let mut interrupted = BTreeSet::new();
     until_shutdown(subscription.flat_map(move |event| {

@@ -8,6 +8,8 @@ use serde::Serialize;
 use crate::{Failure, TARGET};
 
 /// A change of a live view.
+///
+/// Requires the feature `entities`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, JsonSchema)]
 #[serde(tag = "type", rename_all = "snake_case")]
 #[schemars(rename = "ViewOf{T}")]
@@ -23,6 +25,8 @@ pub enum ViewEvent<T> {
 }
 
 /// Returns the events of [`watch_events`](distribute_entities::EntityCall::watch_events). The cause of an outage is only logged.
+///
+/// Requires the feature `entities`.
 pub fn view<T>(watch: Watch<WatchEvent<T>>) -> impl Stream<Item = Result<ViewEvent<T>, Failure>> {
     watch.map(|event| match event? {
         WatchEvent::Current(value) => Ok(ViewEvent::Current { value }),
