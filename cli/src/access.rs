@@ -14,6 +14,7 @@ use distribute::trust::{AllowList, CertificateNames};
 use distribute::{Config, Cookie, Identity, Node, NodeName};
 
 use crate::contact::Contact;
+use crate::help;
 use crate::output::{Failure, USAGE, explain};
 
 /// Options for the connection to a cluster.
@@ -21,11 +22,9 @@ use crate::output::{Failure, USAGE, explain};
 #[command(next_help_heading = "Connection")]
 pub(crate) struct Access {
     /// Node to which the tool connects: `host:port` or `name@host:port`. The default port is 4370.
-    ///
-    /// Of several nodes, the first one that responds is used. With a URL such as `ws://localhost:4370`, the tool
-    /// reaches all members through a tunnel, and needs no UDP.
     #[arg(long = "node", short = 'n', global = true, env = "DISTRIBUTE_NODE", value_delimiter = ',')]
     #[arg(value_name = "NODE", value_parser = contact, hide_env_values = true)]
+    #[arg(long_help = help::OPTION_NODE)]
     pub(crate) contacts: Vec<Contact>,
     /// File with the cookie of the cluster; for `guest new`, with the cookie of the gates.
     ///
@@ -37,8 +36,11 @@ pub(crate) struct Access {
     pub(crate) has_cookie_option: bool,
     /// File with the credential of a guest that may inspect. It replaces the cookie, and --node is then a gate.
     #[arg(long, global = true, env = "DISTRIBUTE_GUEST", value_name = "FILE")]
+    #[arg(long_help = help::OPTION_GUEST)]
     pub(crate) guest: Option<PathBuf>,
     /// Accepts cookies, keys and credentials that other users can read, such as the secrets of systemd or Kubernetes.
+    ///
+    /// Without this option, the tool rejects such files on Unix.
     #[arg(long, global = true, env = "DISTRIBUTE_SHARED_SECRETS", value_parser = BoolishValueParser::new())]
     shared_secrets: bool,
     /// Name of the cluster.
@@ -56,22 +58,23 @@ pub(crate) struct Access {
 struct Pki {
     /// PEM file with the trusted authorities.
     #[arg(long, global = true, env = "DISTRIBUTE_CA", value_name = "FILE")]
+    #[arg(long_help = help::OPTION_CA)]
     ca: Option<PathBuf>,
     /// PEM file with the certificate of this tool.
-    ///
-    /// Do not use the certificate of a member.
     #[arg(long, global = true, env = "DISTRIBUTE_CERT", value_name = "FILE")]
+    #[arg(long_help = help::OPTION_CERT)]
     cert: Option<PathBuf>,
     /// PEM file with the private key of the certificate.
     #[arg(long, global = true, env = "DISTRIBUTE_KEY", value_name = "FILE")]
     key: Option<PathBuf>,
     /// Node name of this tool, as in its certificate or on an allow list.
     ///
-    /// One process at a time can use a name.
+    /// Only one process at a time can use a name, so each operator needs a certificate.
     #[arg(long, global = true, env = "DISTRIBUTE_NAME", value_parser = node_name)]
     name: Option<NodeName>,
     /// How certificates name their nodes: `Identity::certificate_names` of the members.
     #[arg(long, global = true, env = "DISTRIBUTE_CERT_NAMES", value_enum, default_value_t)]
+    #[arg(long_help = help::OPTION_CERT_NAMES)]
     cert_names: Names,
 }
 

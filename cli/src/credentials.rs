@@ -15,11 +15,13 @@ use self::names::TypedName;
 use self::revoke::Revoke;
 use crate::access::{Access, invalid};
 use crate::guests::expiry;
+use crate::help;
 use crate::output::{FAILED, Failure, Output, USAGE, explain, printable, time, warn};
 
 #[derive(Subcommand)]
 pub(crate) enum GuestCommand {
     /// Issues a credential with the cookie of the gates, which is in --cookie-file.
+    #[command(after_long_help = help::GUEST_NEW)]
     New(New),
     /// Prints the name, the expiry and the permissions of a credential.
     Show {
@@ -27,6 +29,7 @@ pub(crate) enum GuestCommand {
         file: PathBuf,
     },
     /// Revokes all present credentials of guests, and prints their entries. Without names, prints the whole list.
+    #[command(after_long_help = help::GUEST_REVOKE)]
     Revoke(Revoke),
 }
 

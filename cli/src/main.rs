@@ -15,6 +15,7 @@ mod doctor;
 mod entities;
 mod feeds;
 mod guests;
+mod help;
 mod json;
 mod keys;
 mod output;
@@ -35,6 +36,7 @@ use crate::output::{Failure, INTERRUPTED, Output, USAGE};
 
 #[derive(Parser)]
 #[command(name = "distribute", version, about = "Shows and changes clusters of the Rust library distribute.")]
+#[command(long_about = help::ABOUT)]
 #[command(after_help = "\
 Examples:
   export DISTRIBUTE_NODE=10.0.0.2:4370 DISTRIBUTE_COOKIE_FILE=/etc/shop/cookie
@@ -60,7 +62,7 @@ Exit status:
     1  the command found a fault, or failed on some nodes
     2  wrong arguments
     3  no connection to the cluster
-    4  no such node
+    4  no such node, or an ambiguous name
   130  interrupted before the end")]
 struct Arguments {
     /// Prints JSON instead of a table.
@@ -95,24 +97,29 @@ enum Command {
         nodes: Vec<String>,
     },
     /// Lists the methods that nodes serve, with their types, calls, failures and latencies.
+    #[command(after_long_help = help::SERVICES)]
     Services(services::Options),
     /// Lists methods with the types of their arguments and results, in the layout of their JSON.
+    #[command(after_long_help = help::DESCRIBE)]
     Describe {
         /// Lists only the methods that begin with this text, such as the name of a service.
         #[arg(default_value = "", hide_default_value = true)]
         prefix: String,
     },
     /// Calls a method, and prints each response as a line of JSON. Exits with 1 if one is an `Err`.
+    #[command(after_long_help = help::CALL)]
     Call(call::Options),
     /// Lists the elections of all members and their leaders.
     Elections,
     /// Lists the hosts of entities, with their leases, shards, active entities and moves.
+    #[command(after_long_help = help::ENTITIES)]
     Entities {
         /// Lists only the kinds that begin with this text.
         #[arg(default_value = "", hide_default_value = true)]
         prefix: String,
     },
     /// Lists the stored keys of a kind of entity, one per line.
+    #[command(after_long_help = help::KEYS)]
     Keys {
         /// The kind, such as `chat.room`.
         kind: String,
@@ -121,6 +128,7 @@ enum Command {
         prefix: String,
     },
     /// Prints the host of one entity as JSON, and its stored state if the host has `show_state`.
+    #[command(after_long_help = help::ENTITY)]
     Entity {
         /// The kind, such as `chat.room`.
         kind: String,
@@ -129,12 +137,14 @@ enum Command {
         entity: String,
     },
     /// Lists queues, with the backlog, its oldest age and the workers of each consumer.
+    #[command(after_long_help = help::QUEUES)]
     Queues {
         /// Lists only the queues that begin with this text.
         #[arg(default_value = "", hide_default_value = true)]
         prefix: String,
     },
     /// Lists the dead letters of a consumer with their errors, or retries or deletes them. Needs `manage_dead_letters` on the hosts.
+    #[command(after_long_help = help::DEAD_LETTERS)]
     DeadLetters(dead_letters::Options),
     /// Discards the waiting, delayed and running messages of one key for a consumer. Needs `manage_dead_letters` on the hosts.
     Cancel {
@@ -147,12 +157,14 @@ enum Command {
     /// Like `cancel`, for all keys.
     Purge(queues::ConsumerName),
     /// Lists the publishers of feeds, with their subscribers and the lag of each.
+    #[command(after_long_help = help::FEEDS)]
     Feeds {
         /// Lists only the feeds that begin with this text.
         #[arg(default_value = "", hide_default_value = true)]
         prefix: String,
     },
     /// Prints the events of a feed as lines of JSON, until the tool is interrupted. Needs `show_values` on the publishers.
+    #[command(after_long_help = help::SUBSCRIBE)]
     Subscribe(subscribe::Options),
     /// Lists the connected guests, with their gates and their expiry.
     Guests {
@@ -183,13 +195,16 @@ enum Command {
         warnings: bool,
     },
     /// Shows the members, their traffic and their events, and updates them until `q` is pressed.
+    #[command(after_long_help = help::TOP)]
     Top(top::Options),
     /// Measures the round-trip time from here to nodes.
+    #[command(after_long_help = help::PING)]
     Ping {
         /// The nodes. The default is all members that have not left, including dead ones.
         nodes: Vec<String>,
     },
     /// Looks for faults of the cluster, and explains their causes.
+    #[command(after_long_help = help::DOCTOR)]
     Doctor {
         /// Examines only these nodes, and prints how they are connected to each other. The default is all members.
         nodes: Vec<String>,
@@ -200,6 +215,7 @@ enum Command {
     /// Replaces the cookie of the whole cluster while it runs.
     ///
     /// Needs `Config::management` on all members.
+    #[command(after_long_help = help::TRUST)]
     Trust {
         /// File with the new cookie; `distribute cookie new` creates one.
         new_cookie_file: std::path::PathBuf,
@@ -211,6 +227,7 @@ enum Command {
     ///
     /// It resigns leaderships, releases its names, rejects new calls, and finishes
     /// running ones. Cannot be undone. Needs `Config::management` on the node.
+    #[command(after_long_help = help::DRAIN)]
     Drain {
         /// The node.
         node: String,
@@ -222,6 +239,7 @@ enum Command {
     ///
     /// All members then list them as left. A member that is alive, or that responds, is not removed. Needs
     /// `Config::management` on one member.
+    #[command(after_long_help = help::FORCE_LEAVE)]
     ForceLeave {
         /// The dead members.
         #[arg(required = true)]
