@@ -18,26 +18,66 @@ use crate::names::Group;
 use crate::shared::guests::UplinkStatus;
 
 /// The destination for the calls of a guest. Every other group or name also leads to its gate.
+///
+/// Requires the feature `guests`.
 pub const GATE: Group<()> = Group::new("distribute.gate");
 
 impl Node {
     /// Returns a builder for a [guest](crate::guest). Name its gates with [`join`](NodeBuilder::join),
-    /// [`discover`](NodeBuilder::discover) or `tunnel`. Needs the feature `guests`.
+    /// [`discover`](NodeBuilder::discover) or `tunnel`.
     ///
-    /// The name and the cluster come from the credential. The node starts without a reachable gate, and keeps one connection
-    /// to a random one. It is [ready](Self::ready) while it has that; otherwise [`health`](Self::health) has the cause. It
-    /// never stops trying, and uses a tunnel only if its other seeds do not respond.
+    /// Requires the feature `guests`.
+    ///
+    /// The name and the cluster come from the credential. The node starts even if no gate is reachable, and then keeps
+    /// one connection to a random gate. It is [ready](Self::ready) while it has that connection. Otherwise
+    /// [`health`](Self::health) reports the cause. The guest never stops trying, and uses a tunnel only if its other
+    /// seeds do not respond.
     ///
     /// The default settings are [`Config::wan`](crate::Config::wan), with a `ping_interval` of 10 s and a
-    /// `liveness_timeout` of 20 s. Change them with [`configure`](NodeBuilder::configure).
+    /// `liveness_timeout` of 20 s. Change them with [`configure`](NodeBuilder::configure), because
+    /// [`config`](NodeBuilder::config) would replace all of them.
     ///
-    /// Also call [`strict_names`](NodeBuilder::strict_names). Otherwise another build may read a value into the wrong field.
+    /// Also call [`strict_names`](NodeBuilder::strict_names). Otherwise another build may read a value into the wrong
+    /// field.
+    ///
+    /// # What a guest can use
+    /// A guest and its gate can call each other, also with streams, as far as the credential allows. Calls to other
+    /// methods fail with [`PermissionDenied`](crate::error::CallError::PermissionDenied). Mailboxes, actors and
+    /// supervisors work within the guest. It cannot reach other guests, or the names, groups, topics and entities of
+    /// the cluster.
+    ///
+    /// Without a connection, a call waits for one until its timeout. It fails at once if the guest was rejected for a
+    /// reason that waiting does not change, such as an expired credential. [`ready`](Self::ready) has no time limit,
+    /// and keeps waiting in that case too, because the guest may get a [new credential](Self::set_credential).
+    ///
+    /// # Connections
+    /// An idle guest pings its gate every 10 s, which keeps the path through a NAT open. If the gate does not respond
+    /// for 20 s, the guest moves to another one. It also moves away from a gate that is
+    /// [cut off](crate::guest::Gate#gates-that-are-cut-off) from its cluster. Otherwise it stays where it is, so a new
+    /// gate gets only the guests that connect later.
+    ///
+    /// A guest with several addresses first probes them with small packets, which takes one more round trip. It then
+    /// dials one gate at a time, so that the handshakes do not compete for a slow network.
+    ///
+    /// When a session ends, its calls are cancelled. The gate gives running casts 3 s more, so that a guest can cast
+    /// and then stop. It cancels them at once if the credential has expired or is revoked.
+    ///
+    /// # Failed attempts
+    /// The guest repeats a failed attempt after a delay that grows from 0.5 s to 15 s. If its credential has expired or
+    /// is revoked, it waits about a minute instead. [`GuestRefusal`](crate::error::GuestRefusal) lists the reasons for
+    /// which a gate rejects a guest.
+    ///
+    /// A handshake costs as much traffic as many minutes of an idle session. The gates that have rejected a guest for
+    /// 20 minutes, for any reason, therefore share one attempt every 10 minutes. The guest still probes its other gates
+    /// about once a minute, and it tries a new credential at once.
     pub fn guest(credential: GuestCredential) -> NodeBuilder {
         NodeBuilder::of_guest(credential.0)
     }
 
-    /// Replaces the credential of a running guest. Unless it is the same, the session and its calls end, and the guest connects
-    /// again at once. Needs the feature `guests`.
+    /// Replaces the credential of a running guest. Unless it is the same credential, the session and its calls end, and
+    /// the guest connects again at once.
+    ///
+    /// Requires the feature `guests`.
     ///
     /// # Errors
     /// [`IdentityError::InvalidGuest`] if this node is no guest, or has another name or cluster than the credential.

@@ -1,4 +1,5 @@
-//! Permissions and revocations of guests. Both are stored formats, which `docs/protocol.md` describes.
+//! Permissions and revocations of guests. Both are stored formats, which the documentation of
+//! `GuestCredential` and [`Revocations`] describes.
 
 pub(crate) mod files;
 mod grant;

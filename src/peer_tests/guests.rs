@@ -103,7 +103,8 @@ async fn send(fake: &Fake, node: &Node, stream: u8, kind: u8) -> Option<CloseCod
     outcome
 }
 
-/// Compares the gate with the table in `docs/protocol.md`. An accepted frame has the same effect as on a member.
+/// Compares the gate with the table in `docs/contributing/protocol.md`. An accepted frame has the same effect as on a
+/// member.
 async fn check_table(inputs: impl Iterator<Item = (u8, u8)>) {
     let scene = Scene::new().await;
     let reference =

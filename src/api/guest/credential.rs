@@ -18,7 +18,39 @@ use crate::transport::tls::guest::GuestKeys;
 
 /// The private key of a guest, with its signed name, expiry and permissions. Cheap to clone.
 ///
-/// Each holder of it can act as that guest. It contains no secret of the cluster or of the gates.
+/// Requires the feature `guests`.
+///
+/// A credential contains no secret of the cluster or of the gates, but each holder of it can act as that guest. A
+/// stolen copy has the same name and permissions as the original, and one [revocation](crate::guest::Revocations) ends
+/// both.
+///
+/// Only the clock of the gate decides whether a credential has expired, so the clock of the device may be wrong. To
+/// extend a credential before it expires, use [`Gate::renew`](crate::guest::Gate::renew).
+///
+/// # File format
+/// The file has three PEM blocks: the private key of the guest, its certificate, and the certificate of the authority
+/// that has signed it. The authority is derived from the cookie of the gates and the name of the cluster. The file may
+/// have any kind of line breaks, a byte order mark and blank lines. A damaged file is an error.
+///
+/// The name, the expiry and the permissions are a text of up to 4,096 bytes:
+///
+/// ```text
+/// distribute guest 1
+/// name pump-17@site-4:4370
+/// cluster default
+/// issued 2026-01-02T03:04:05.000006Z
+/// expires never
+/// call Meter.*
+/// serve Pump.stop
+/// inspect
+/// ```
+///
+/// The first five lines are required, in this order. Times are in UTC, in the format of RFC 3339 with six decimal
+/// places, and `expires` has such a time or `never`. Each further line is one permission. An unknown version or entry
+/// makes the credential invalid, because it might be a restriction.
+///
+/// The certificate of the guest carries this text as a subject alternative name. That name is a URI, which consists of
+/// `distribute-guest:` and the text in base64url without padding.
 #[derive(Clone)]
 pub struct GuestCredential(pub(crate) Arc<GuestKeys>);
 
@@ -75,6 +107,8 @@ impl GuestCredential {
     ///
     /// On Unix, only its owner can read it. On Windows, each save gives it the permissions of its directory, which must
     /// therefore be private.
+    ///
+    /// In a container, mount the directory of the file, because a file that is mounted alone cannot be replaced.
     ///
     /// # Errors
     /// [`IdentityError::Create`]. An existing file is then unchanged.
@@ -141,8 +175,13 @@ fn invalid(reason: String) -> IdentityError {
 
 /// Collects the permissions of a credential. Created by [`GuestCredential::builder`].
 ///
+/// Requires the feature `guests`.
+///
 /// A permission is the name of a method, such as `Meter.report`, or `Meter.*`. The `*` stands for one name without a dot.
 /// All permissions together take up to about 3,800 bytes.
+///
+/// The methods of the library, whose names start with `distribute.`, cannot be permissions. The only exception is the
+/// inspection, which [`inspect`](Self::inspect) allows.
 #[derive(Clone, Debug)]
 #[must_use = "a credential is created by `issue`"]
 pub struct CredentialBuilder {
@@ -205,6 +244,8 @@ impl CredentialBuilder {
 }
 
 /// A new expiry for one credential, from [`Gate::renew`](crate::guest::Gate::renew). It contains no secret.
+///
+/// Requires the feature `guests`.
 #[derive(Clone, Debug, Serialize, Deserialize, distribute_macros::Message)]
 #[message(crate = crate, tag = "distribute.guests.renewal")]
 pub struct Renewal {

@@ -19,6 +19,8 @@ use crate::views::subscription::Event;
 use crate::wire::CloseCode;
 
 /// Start of the name of each [`group`] of a guest. The name of the guest follows it.
+///
+/// Requires the feature `guests`.
 pub const GROUP_PREFIX: &str = "distribute.guests/";
 
 /// Time for a guest that has appeared at another gate to respond here, in addition to two round trips.
@@ -30,7 +32,11 @@ const SETTLING_TIME: Duration = Duration::from_secs(60);
 /// Returns the group that a member is in while a guest is connected to its gate. Call it to reach that member, or
 /// [subscribe](crate::groups::Groups::subscribe) to it to learn whether the guest is online.
 ///
-/// The group has two members for about 2 s after the guest has moved. It is empty within a minute after the guest has vanished.
+/// Requires the feature `guests`.
+///
+/// While the guest is offline, the group is empty, and a call to it fails with `NotFound`. After a guest has vanished
+/// without closing its connection, that takes up to a minute. The group has two members for about 2 s after the guest
+/// has moved to another gate.
 pub fn group(guest: &NodeName) -> Group<()> {
     let mut name = format!("{GROUP_PREFIX}{guest}");
     // No guest has such a long name.

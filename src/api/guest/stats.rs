@@ -17,6 +17,8 @@ use crate::shared::Shared;
 use crate::util::sync::lock;
 
 /// A connected guest.
+///
+/// Requires the feature `guests`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, distribute_macros::Message)]
 #[message(crate = crate, tag = "distribute.inspection.guest")]
 #[non_exhaustive]
@@ -33,7 +35,50 @@ pub struct GuestInfo {
     pub only_inspects: bool,
 }
 
-/// State of a gate.
+/// State of a gate. Returned by [`Gate::stats`](crate::guest::Gate::stats).
+///
+/// Requires the feature `guests`.
+///
+/// # Causes of rejections
+/// When a gate rejects a connection, a call or a value, the guest gets the reason in its error or in [`Node::health`].
+/// The gate counts the cause in [`refusals`](Self::refusals), and logs `guest refused` at a limited rate.
+/// `distribute doctor` shows these counts. The other commands of the tool show the events and methods of members, but
+/// not those of gates.
+///
+/// A connection is rejected for one of these causes:
+///
+/// - `expired`: the credential has expired by the clock of the gate.
+/// - `revoked`: the credential is on the list of revocations.
+/// - `not_yet_valid`: the credential was issued more than 5 minutes after the present time of the gate, so one of the
+///   two clocks is wrong.
+/// - `no_revocations`: the gate has no list of revocations yet.
+/// - `not_open`: the gate waits for [`Gate::open`](crate::guest::Gate::open). A gate with a file of revocations also
+///   gives this cause during its first 10 s, while it serves no method that the guest may call.
+/// - `connections`: the guest connects too often, or has [too many connections](crate::guest::GateBuilder#limits).
+/// - `credential`: the credential is for another name, or has a newer format than the gate can read.
+/// - `handshake`: the node has no credential, or its credential was issued with another cookie or cluster name.
+/// - `name_in_use`: another guest with this name is connected to the gate, and still responds.
+///
+/// The causes `expired` and `revoked` also count the open connections that the gate closes for these reasons. The
+/// remaining causes concern calls, feeds and queues:
+///
+/// - `permission`: the credential does not list the method.
+/// - `key`: a key or pattern is invalid, or the gate does not allow it for this guest.
+/// - `value`: the gate cannot decode a value, or cannot encode it again.
+/// - `size`: a value for a feed exceeds a limit.
+/// - `rate`: a message for a queue would have to wait too long for [`max_rate`](crate::guest::GateBuilder::max_rate).
+/// - `unavailable`: the queue is full or has no host, or its store has failed.
+///
+/// # Metrics
+/// With the feature `metrics`, a gate publishes the following every 5 s, in addition to the usual metrics of its node.
+/// The label `node` is the name of the gate.
+///
+/// - `distribute_guests` is the number of connected guests.
+/// - `distribute_guests_earliest_expiry_seconds` is the [earliest expiry](Self::earliest_expiry) of their credentials,
+///   as a Unix time. It is infinite if none of them expires.
+/// - `distribute_guests_revocations_outdated` is 1 if the gate has no list of revocations, or if its list
+///   [may be outdated](crate::guest::Gate#outdated-lists). Otherwise it is 0.
+/// - `distribute_guests_refusals_total` counts the rejections, with the label `cause`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, distribute_macros::Message)]
 #[message(crate = crate, tag = "distribute.inspection.gate")]
 #[non_exhaustive]
@@ -48,9 +93,9 @@ pub struct GateStats {
     pub revocations: Option<String>,
     /// Reason why the list is missing or may be outdated, including a loss of entries within the last ten minutes.
     pub revocations_error: Option<String>,
-    /// Numbers of refusals by the causes that `docs/reference/guests.md` lists.
+    /// Number of rejections for each [cause](GateStats#causes-of-rejections).
     pub refusals: BTreeMap<String, u64>,
-    /// The guest and the reason of the latest refusal.
+    /// The guest and the reason of the latest rejection.
     pub last_refusal: Option<String>,
     /// Whether it reports [`GateCutOff`](crate::membership::HealthIssue::GateCutOff).
     #[serde(default)]
@@ -59,9 +104,13 @@ pub struct GateStats {
 
 impl InspectionClient {
     /// The method `distribute.inspection.gates`. A member serves it from the start of its first gate.
+    ///
+    /// Requires the feature `guests`.
     pub const GATES: Method<(), Vec<GateStats>> = Method::new("distribute.inspection.gates");
 
     /// The method `distribute.inspection.guests`, which lists the guests of the [`GATES`](Self::GATES) by name.
+    ///
+    /// Requires the feature `guests`.
     pub const GUESTS: Method<PageRequest, Page<GuestInfo>> = Method::new("distribute.inspection.guests");
 }
 

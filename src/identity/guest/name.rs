@@ -6,6 +6,8 @@ use crate::id::NodeName;
 
 /// The name of a guest as one literal segment of a key, such as `till-1@oslo`.
 ///
+/// Requires the feature `guests`.
+///
 /// It has no port. A `*` in the name becomes `%2A`, and a `%` becomes `%25`, so a name is never a wildcard.
 ///
 /// ```

@@ -18,12 +18,34 @@ use crate::identity::pem::{MAX_REVOCATIONS, PemText};
 
 const HEADER: &str = "distribute revocations 1";
 
-/// The guests that gates refuse. The default is an empty list.
+/// The guests that gates reject. The default is an empty list.
 ///
-/// An entry is a name and a time. It covers all credentials of that name that were issued until then, and their renewals.
-/// To admit the guest again, issue a new credential.
+/// Requires the feature `guests`.
 ///
-/// The list can be a file, a message, or a part of the state of an entity.
+/// An entry is a name and a time. It covers all credentials of that name that were issued until then, and their
+/// renewals. To admit the guest again, issue a new credential.
+///
+/// The list can be a file, a message, or a part of the state of an entity. Give the same list to all gates, with
+/// [`GateBuilder::revocation_file`](crate::guest::GateBuilder::revocation_file) or
+/// [`Gate::set_revocations`](crate::guest::Gate::set_revocations). When a gate receives it, the gate ends the
+/// connections and calls of the revoked guests at once. Messages that a queue has accepted before are still handled.
+///
+/// # File format
+/// The file is a text of up to 16 MiB. Change it only with [`save`](Self::save) or `distribute guest revoke`, because
+/// it ends with a checksum:
+///
+/// ```text
+/// distribute revocations 1
+/// pump-17@site-4:4370 2026-01-02T03:04:05.000006Z
+/// end 5f5af569d8fcb46f
+/// ```
+///
+/// Each line between the first and the last is one entry. It has the name of a guest with the port 4370, a space, and a
+/// time. The time is in UTC, in the format of RFC 3339 with six decimal places.
+///
+/// The last line has `end` and the first 16 hexadecimal digits of the SHA-256 of the entries. For this digest, the
+/// entries are sorted by name, and each ends with a line feed. A gate thus notices a copy that is truncated or damaged.
+/// The file itself may have any kind of line breaks, a byte order mark and blank lines.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, distribute_macros::Message)]
 #[message(crate = crate, tag = "distribute.guests.revocations")]
 pub struct Revocations {
@@ -35,6 +57,9 @@ impl Revocations {
     ///
     /// The part before the `@` must have the same bytes as in the credential; there are no wildcards. The port is ignored. To
     /// spare the successor of a credential, pass its [time of issue](crate::guest::GuestCredential::issued).
+    ///
+    /// The time of issue comes from the clock of the issuer. If that clock was ahead by more than the age of the
+    /// credential, `SystemTime::now()` is too early to cover it. Pass its time of issue in that case too.
     pub fn revoke(&mut self, guest: &NodeName, issued_until: SystemTime) {
         let until = Timestamp::from(issued_until);
         let entry = self.revoked.entry(without_port(guest)).or_insert(until);
@@ -43,6 +68,10 @@ impl Revocations {
 
     /// Removes the entry of a guest, which makes its revoked credentials valid again. Returns whether there was one. The port of
     /// the name is ignored.
+    ///
+    /// A gate that receives the shorter list is [`Degraded` for ten minutes](crate::guest::Gate#outdated-lists). The
+    /// guest returns with its [next attempt](crate::Node::guest). That takes about a minute, or much
+    /// longer if the gates have rejected the guest for more than 20 minutes.
     #[inline]
     pub fn remove(&mut self, guest: &NodeName) -> bool {
         self.revoked.remove(&without_port(guest)).is_some()
