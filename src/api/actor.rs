@@ -40,6 +40,31 @@ use crate::shared::mailboxes::UndecodableMessage;
 ///
 /// All methods run in one task, on the runtime on which the actor was spawned. A handler that waits delays only the
 /// following messages of this actor. See [`Node::spawn`] for an example.
+///
+/// # Calls without a reply
+/// If no reply can come, a call to an actor fails without waiting for its timeout. The
+/// [`CallError`](crate::error::CallError) tells you why, and its [`Effect`](crate::Effect) whether the actor has
+/// handled the call:
+///
+/// | cause | error | effect |
+/// |---|---|---|
+/// | The actor panicked in this call, and restarts. | `Panicked` | `Unknown` |
+/// | The actor dropped the `ReplyTo`. | `NoReply` | `Unknown` |
+/// | The actor ended during the call. | `MailboxClosed` | `Unknown` |
+/// | The actor ended before it read the call. | `NotSent` | `NotDone` |
+/// | The actor cannot decode the request. | `TypeMismatch`, `Incompatible` or `BadRequest` | `NotDone` |
+/// | The actor cannot encode the reply. | `UnencodableResponse` | `Done` |
+/// | The node of the actor is shutting down. | `ShuttingDown` | `NotDone` |
+/// | The actor skipped the call, because the reply would be late. | `Overloaded` | `NotDone` |
+///
+/// If the effect is `NotDone`, a call to a group goes on to another member. A dropped `ReplyTo` is
+/// [not reported](crate::ReplyTo#dropping-without-a-reply) if a copy of it may still reply.
+///
+/// # Awaiting a shutdown in a handler
+/// While a handler awaits [`Node::shutdown`] or [`Node::drain`], its actor reads no messages. The node in turn waits
+/// for the hooks of [`Node::before_drain`] and for the handlers of its methods. To avoid a deadlock, their calls to
+/// this actor fail at once, or go to another member of its group. If a hook needs the actor, let the actor spawn the
+/// shutdown as a task instead of awaiting it.
 #[doc(alias = "gen_server")]
 pub trait Actor: Send + Sized + 'static {
     /// Type of the messages that the actor receives.

@@ -30,6 +30,8 @@ use crate::views::subscription::{Event, Subscription};
 /// A leader needs a majority of the voters that are alive and can reach each other. Three voters tolerate one failure,
 /// five tolerate two. Nodes that are not voters see the leader, but cannot lead.
 ///
+/// The name of a voter must stay the same after a restart, so use a DNS name if its address can change.
+///
 /// # Changing the voters
 /// Increase the version with every change, and add or remove one voter at a time. To replace a voter or to change
 /// several at once, specify the [`previous`](Self::previous) set. A majority of the previous voters must then agree as
@@ -219,6 +221,10 @@ impl Voters {
 /// # Storage
 /// A voter writes its vote to [`NodeBuilder::vote_dir`](crate::node::NodeBuilder::vote_dir) before it sends it. If the
 /// write fails, the voter does not vote, reports the error in the log and in [`stats`](Self::stats), and tries again.
+///
+/// If a voter has lost its directory for good, do not restore it from a backup, because a voter that has forgotten a
+/// vote could elect a second leader. [Remove the voter](Voters#changing-the-voters) from the list instead. When the
+/// other voters have a leader of that version, add it again as a new voter, with an empty directory.
 #[derive(Clone)]
 #[doc(alias = "raft")]
 #[doc(alias = "lease")]

@@ -96,6 +96,9 @@ impl Groups {
     /// Adds a mailbox of this node to a group. Returns immediately, and the membership is visible on this node at once.
     /// If the mailbox is already a member, the join is counted.
     ///
+    /// The other nodes receive the join shortly afterwards, and until then their broadcasts miss the new member. If a
+    /// receiver must miss nothing after a certain call, let it pass its [`Address`] in that call.
+    ///
     /// # Errors
     /// Returns a [`RegistryError`] if the mailbox did not join, for example [`RegistryError::LimitReached`] at the
     /// limit of [`RegistryConfig::max_group_memberships`](crate::config::RegistryConfig::max_group_memberships).

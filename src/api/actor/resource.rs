@@ -15,6 +15,12 @@ use crate::util::tasks::spawn_boxed;
 /// dropped when the actor stops, fails, panics or is killed, and when its node or runtime shuts down. A panic of the
 /// closing function is caught.
 ///
+/// Use it also for a helper actor that you spawn in [`started`](super::Actor::started). An actor continues when its
+/// [`ActorRef`](super::ActorRef) is dropped, so each restart would otherwise add another helper.
+/// `Resource::new(helper, |helper| helper.kill())` ends the helper with the state. That skips the helper's hook
+/// `stopping`. To run the hook, also await the helper's [`stop`](super::ActorRef::stop) in the owner's `stopping`. For
+/// a task, keep a `JoinSet` of tokio in the state instead.
+///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
 /// # async fn main() -> Result<(), distribute::Error> {

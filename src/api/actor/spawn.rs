@@ -113,12 +113,19 @@ type Claim<A> = Box<dyn FnOnce(&Node, &Mailbox<<A as Actor>::Message>) -> Regist
 impl<A: Actor> Spawn<A> {
     /// Registers a name for the actor in the default scope, before the actor starts. If this method is called several
     /// times, the last name is used.
+    ///
+    /// The node must be [ready](Node::ready). The other nodes receive the name shortly after the spawn, and until then
+    /// their calls to it fail with `NotFound`. They can avoid that with
+    /// [`Registry::wait_for`](crate::registry::Registry::wait_for).
     pub fn named(self, name: Name<A::Message>) -> Self {
         self.register_with(|node, mailbox| node.registry().register(name, mailbox))
     }
 
     /// Registers a name for the actor with further options, before the actor starts. Use it to set metadata, a timeout,
     /// another scope or [`Register::close_on_loss`].
+    ///
+    /// If the name is taken, the actor never starts, so several nodes can try to spawn the same actor. With
+    /// `close_on_loss`, the actor also stops if it loses its name in a [conflict](crate::registry::Registry#conflicts).
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]

@@ -58,19 +58,49 @@ impl Node {
 /// messages. A selected sibling with [`Restart::never`](super::Restart::never) ends. If a selected sibling waits for a
 /// stopped child, its call or send fails with [`SendError::Restarting`](crate::error::SendError::Restarting).
 ///
+/// An actor that does not restart with the failed child gets no such error. Its calls wait for the restart, until their
+/// timeout. If an actor cannot work without a child, make it a sibling that the strategy selects.
+///
 /// A child that ends without a restart leaves the supervisor, and does not affect its siblings. This includes
 /// [`ActorRef::stop`](super::ActorRef::stop) and [`ActorRef::kill`](super::ActorRef::kill).
 ///
 /// # Escalation
-/// A supervisor fails at its [`limit`](Self::limit), or at the limit of a child's policy. It stops its children, and its
-/// parent restarts it like a failed actor with the default backoff. This resets its counters and the counters of its
-/// children. A failed root ends its tree with [`Exit::TooManyRestarts`].
+/// A supervisor fails at its [`limit`](Self::limit), or at the limit of a child's policy. To let a child fail more
+/// often, you must therefore also raise its [`Restart::limit`](super::Restart::limit).
+///
+/// A failed supervisor stops its children, and its parent restarts it like a failed actor with the default backoff.
+/// This resets its counters and the counters of its children. A failed root ends its tree with
+/// [`Exit::TooManyRestarts`], and the node keeps running.
 ///
 /// # Shutdown
 /// [`Node::shutdown`] stops all trees concurrently, before the node leaves the cluster. In its turn, each running actor
-/// [drains](super::ActorRef::drain) its mailbox. After the timeout of the shutdown, the next child waits for at most half
-/// of the remaining time. A dropped node keeps no order. A tree that ends does not wait for an actor that awaits a drain
-/// or shutdown of the node.
+/// [drains](super::ActorRef::drain) its mailbox. Its hook `stopping` can still use the earlier children, entities,
+/// queues, feeds and other nodes. A tree that is stopping restarts no child.
+///
+/// All children share the time of one phase of the shutdown. They keep their order until
+/// [`Config::shutdown_timeout`](crate::Config::shutdown_timeout) has passed, by default 5 s after the start of the
+/// shutdown. From then on, a child waits for the previous one for at most half of the remaining time, and shortly
+/// before the end of the phase it does not wait at all. If your children need more than a few seconds in total to stop,
+/// make the supervisor [`concurrent`](Self::concurrent), or raise that timeout.
+///
+/// If the node is dropped without a shutdown, the children stop in no particular order. A tree that ends does not wait
+/// for an actor that awaits a drain or shutdown of the node.
+///
+/// # Differences from Erlang
+/// Children start and stop in the same order as under a supervisor of Erlang/OTP. These differences are intended:
+///
+/// - A restarted child keeps its mailbox, with its names, groups and monitors. In Erlang, the mailbox is lost.
+///   [`Restart::discard_unread`](super::Restart::discard_unread) empties it at each restart.
+/// - A child restarts after the backoff of its policy. In Erlang, it restarts at once.
+/// - Each actor has its own limit of restarts. In Erlang, only the supervisor has one.
+/// - A child that is stopped or killed from outside ends. In Erlang, it restarts according to its policy.
+/// - A child that has ended without a restart never returns. In Erlang, it returns when its supervisor restarts, and a
+///   transient child also returns when its siblings restart.
+/// - A child that was added later restarts like all others. In Erlang, it is lost when its supervisor restarts.
+/// - If a child fails to start while its supervisor starts, that counts as one failure. In Erlang, the supervisor
+///   fails.
+///
+/// A supervisor has no children on other nodes. To notice the end of a remote actor, use [`Node::monitor`].
 #[derive(Clone)]
 pub struct Supervisor(Arc<Handle>);
 

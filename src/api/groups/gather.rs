@@ -41,6 +41,10 @@ impl Groups {
 /// [`Address::call`](crate::Address::call). The requests run concurrently and have the same deadline. A member that
 /// cannot be reached, has no space or does not reply in time does not delay the others. Late replies are dropped.
 ///
+/// The gather itself never fails. A member that does not reply in time has an error as its result. The future waits for
+/// all results, so a member on an unresponsive node delays each gather until the timeout, or until that node is
+/// declared dead.
+///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
 /// # async fn main() -> Result<(), distribute::Error> {

@@ -59,12 +59,33 @@ impl Groups {
 /// version 0.1.3, a mailbox must read 16 KiB to show progress. If the progress makes no space within the patience, the
 /// message enters the full mailbox, up to twice its capacity.
 ///
+/// A slow member thus delays one `send_all` by less than twice the patience. If the node of the member has no memory
+/// left for the message, it waits in a queue of the sender instead. The delay is longer only if the mailbox already
+/// holds twice its capacity from this node, or if that queue is full too.
+///
 /// A full member without progress is skipped until it has read its whole backlog. So are the members on a node that does
 /// not respond. A dial has [`connect_timeout`](crate::Config::connect_timeout); after its failure, the node is skipped
 /// until a dial in the background succeeds. An actor skips its own full mailbox at once.
 ///
-/// Skips appear in the [`SendAllReport`], in [`TrafficStats::skipped`](crate::stats::TrafficStats::skipped), and in
-/// [`Mailbox::take_missed`](crate::Mailbox::take_missed) of the member.
+/// A skipped member keeps its old messages, and misses the new ones. If only the latest value matters, read the mailbox
+/// into a `tokio::sync::watch`, and let the sender repeat its last value from time to time.
+///
+/// # Gaps
+/// A *gap* consists of the broadcasts that a member has missed. The sender and the member can both count them:
+///
+/// - [`SendAllReport::skipped`] lists the members that miss this message. An empty list does not prove the delivery,
+///   because a session can still fail afterwards.
+/// - [`TrafficStats::skipped`](crate::stats::TrafficStats::skipped) of the sender counts all skipped messages, and the
+///   unconfirmed messages of a failed session.
+/// - [`Mailbox::take_missed`](crate::Mailbox::take_missed) of the member counts the skipped and the lost messages. It
+///   shows a gap only when the member reads a later message from the same node, so use a feed or a queue for rare
+///   messages that must arrive.
+///
+/// When the sender declares a node dead, the mailboxes of that node leave its groups, and no longer appear in its
+/// reports and statistics. If the node returns, `take_missed` also includes the broadcasts of that time. The sender
+/// counts them for up to 1,024 dead nodes and 32 MiB of their memberships. Beyond that, or after a long outage or the
+/// crash of a sender, the size of a gap may be unknown. `take_missed` then returns at least 1, although nothing may be
+/// missing.
 ///
 /// # Errors
 /// Returns a [`SendError`] if the message cannot be encoded or is too large, or after the shutdown. No member receives it
@@ -86,6 +107,10 @@ impl SendAll {
     /// With zero, the future waits for nothing, and skips each full member. Messages that lack credit or a connection
     /// are accepted within the limits of [`Address::try_send`](crate::Address::try_send). If their dial fails, only the
     /// statistics and the member show the loss.
+    ///
+    /// Raise the patience if members may pause for longer and must miss nothing. Use zero if no member may slow the
+    /// sender, for example for prices that the next message replaces, or for readers that you do not control. Note that
+    /// with zero, a burst that exceeds the capacity of a mailbox also skips a member that reads at full speed.
     pub fn patience(mut self, patience: Duration) -> Self {
         self.patience = patience.min(LONGEST);
         self
@@ -156,6 +181,8 @@ impl SendAllReport {
 
     /// Returns the members that do not receive the message, ordered by node and mailbox. The reason is [`Delivery::Full`],
     /// [`Delivery::NotConnected`], [`Delivery::MailboxClosed`] or [`Delivery::Rejected`].
+    ///
+    /// The reason is also `Full` if the buffer for a node that does not respond is full.
     pub fn skipped(&self) -> &[(MailboxId, Delivery)] {
         &self.skipped
     }

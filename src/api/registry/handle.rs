@@ -75,6 +75,9 @@ use crate::views::subscription::Subscription;
 /// A registry belongs to the default scope, which contains all nodes, unless it is created by
 /// [`in_scope`](Self::in_scope). The same name in two scopes is two independent names.
 ///
+/// [Clients](crate::node::NodeBuilder::client) are never arbiters, so names need at least one node in the scope that is
+/// not a client. Groups have no arbiters, and also work in a scope that has only clients.
+///
 /// [`NameChangeReason::Conflict`]: crate::registry::NameChangeReason::Conflict
 #[derive(Clone)]
 #[doc(alias = "global")]
