@@ -86,8 +86,12 @@ pub(crate) fn with_clean_stack<T>(compute: impl FnOnce() -> T) -> T {
 /// intermediate certificates may follow the certificate of the node. [`NodeBuilder::start`](crate::node::NodeBuilder::start)
 /// checks all of this as a peer would.
 ///
+/// The dates and the path length constraint of a trusted authority are not checked. A node
+/// [warns](crate::trust::Trust::expires_at) before its own certificate or an intermediate one expires.
+///
 /// Files are PEM or DER. Byte order marks, UTF-16, any line breaks, indentation and text between PEM blocks are
-/// accepted, also in concatenated files. A truncated, damaged or unsupported block is an error that names its line.
+/// accepted, also in concatenated files. Lines that start with `#` are comments. A truncated, damaged or unsupported
+/// block is an error that names its line. The node then does not start, and a reload changes nothing.
 ///
 /// Keys and cookies are wiped from memory when they are no longer needed, except for the copy inside the TLS library.
 #[derive(Clone)]
@@ -180,6 +184,25 @@ impl Identity {
     /// The lists are checked when the node starts. They must be complete, direct lists of version 2. A list of an
     /// authority that the node does not know is logged as a warning, and applies to peers with such an intermediate
     /// certificate.
+    ///
+    /// # Revoking a node
+    /// Issue a new list with your PKI. On every other node, replace this file, or append the list to the file of
+    /// authorities. Then call [`Trust::reload_files`](crate::trust::Trust::reload_files) there, which ends the sessions
+    /// with the revoked node. Nodes do not watch their files, and do not send lists to each other.
+    ///
+    /// If you revoke an intermediate authority, all of its nodes are rejected. That holds even if the file of
+    /// authorities contains it beside its issuer.
+    ///
+    /// `openssl verify` uses only the newest list of an authority. It therefore accepts a certificate that only an
+    /// older list revokes, whereas a node rejects it.
+    ///
+    /// # Authorities with the same name
+    /// A list counts as damaged if it has the name of a known authority, but no known key has signed it. The exception
+    /// is a list whose authority key identifier shows that it belongs to another key. If such a list has the name of a
+    /// trusted authority, the node also needs a list from that trusted authority.
+    ///
+    /// If several of your authorities share a name, issue their lists with this extension, or put all of them into the
+    /// file of authorities.
     ///
     /// # Errors
     /// Returns [`IdentityError::Read`] if the file cannot be read, and [`IdentityError::FileTooLarge`] if it is too large.

@@ -217,9 +217,10 @@ impl Trust {
 
     /// Returns when the node's certificate or an intermediate one expires. `None` if the node uses only a cookie.
     ///
-    /// A warning is logged when a quarter, a tenth and a twentieth of the lifetime of a certificate are left, but at
-    /// most 14, 3 and 1 days before it expires. [`Health`](crate::membership::Health) reports the issue from the first
-    /// one.
+    /// A warning is logged when 25%, 10% and 5% of the lifetime of a certificate are left, but at most 14, 3 and 1 days
+    /// before it expires. From the first warning on, the [`Health`](crate::membership::Health) of the node is
+    /// `Degraded`, and `distribute doctor` reports it. Renew certificates before that, for example when 30% of their
+    /// lifetime is left.
     pub fn expires_at(&self) -> Option<SystemTime> {
         self.shared.tls.not_after()
     }

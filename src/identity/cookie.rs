@@ -62,6 +62,10 @@ const MAX_SOURCE_LEN: usize = 16 * 1024;
 /// either end. Except for a byte order mark, it is used as is, with any quotes and without Unicode normalisation. No
 /// passphrase starts with `pk1-`.
 ///
+/// Quotes, `NAME=`, special spaces and combining accents in a passphrase are often unintended, so they cause a warning.
+/// To check whether two files give the same secret, compare their [fingerprints](Cookie::fingerprint), which
+/// `distribute cookie show-fingerprint --cookie-file FILE` prints.
+///
 /// Version 0.1.0 takes a byte order mark, quotes and `NAME=` as part of a passphrase, even around a generated cookie. A
 /// warning is logged for such a text, and [`Cookie::from_verbatim`] returns the secret of that version.
 #[derive(Clone)]
