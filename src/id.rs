@@ -53,6 +53,21 @@ pub const MAX_CLUSTER_NAME_LEN: usize = 64;
 /// assert!("shop".parse::<NodeName>().is_err());
 /// # Ok::<(), distribute::error::ParseError>(())
 /// ```
+///
+/// # Lookup of DNS names
+/// A DNS name is looked up for each dial, so the address of its node may change. In Kubernetes, a dot at the end of the
+/// name saves several queries for each lookup.
+///
+/// A slow or failing resolver rarely fails a dial. If the lookup fails or is slow, the node also tries the address of
+/// its last connection to the peer, and the addresses that the peer [advertises](crate::node::NodeBuilder::advertise).
+/// If another node has taken the last address, the dial continues with the others. The node also repeats a slow lookup,
+/// because the resolver of the system repeats a lost query only after 5 s. A result that arrives too late for its dial
+/// is kept for the next dial within a minute.
+///
+/// If the lookup fails and no other address works, the error is [`NoAddress`](crate::error::ConnectError::NoAddress)
+/// for a name that does not exist, and [`LookupFailed`](crate::error::ConnectError::LookupFailed) for a failure of the
+/// resolver. A seed that does not resolve is logged as `seed not reachable`, and is listed in
+/// [`Node::join_report`](crate::Node::join_report).
 #[derive(Clone)]
 #[doc(alias = "node")]
 pub struct NodeName(

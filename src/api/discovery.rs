@@ -80,6 +80,17 @@ impl<D: Discovery> SeedSource for D {
 /// assert_eq!("db.internal:99".parse(), Ok(Seed::Dns { host: "db.internal".into(), port: 99 }));
 /// assert!(matches!("shop@10.0.0.2".parse(), Ok(Seed::Node(_))));
 /// ```
+///
+/// # Load balancers
+/// The address of a seed may belong to a load balancer. A load balancer can hide a running cluster, if it happens to
+/// lead only to nodes that are starting too. If an address has led only to such nodes, and is not the address in one of
+/// their names, the node therefore keeps dialling it for 10 s before it bootstraps a cluster. Each of these dials comes
+/// from a new port. Similarly, a DNS name that lists only starting nodes is looked up for 2.5 s, because its responses
+/// may rotate.
+///
+/// This does not help if the load balancer selects a node by the IP address of the sender alone, or if a cache keeps a
+/// partial DNS response for longer. In these cases, add further seeds, and pass a majority of the nodes to
+/// [`bootstrap_expect`](crate::node::NodeBuilder::bootstrap_expect).
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 #[non_exhaustive]
 pub enum Seed {

@@ -10,6 +10,11 @@ use crate::id::{NodeId, NodeName};
 
 /// There is no connection to a node. Nothing was sent, so the effect is always
 /// [`Effect::NotDone`](crate::Effect::NotDone).
+///
+/// A dial that gets no response fails with [`Timeout`](Self::Timeout), unless the node has found the cause:
+/// [`CannotSend`](Self::CannotSend), [`WrongSource`](Self::WrongSource) or [`PathTooNarrow`](Self::PathTooNarrow). None
+/// of these errors is permanent. The first two causes are also logged as `no direct path`, and appear in
+/// [`Node::health`](crate::Node::health) and in the output of `distribute doctor`.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ConnectError {
@@ -34,6 +39,9 @@ pub enum ConnectError {
     #[error("{0} cannot be dialled: it is no address of a host, or this node is bound to the other IP version")]
     InvalidAddress(SocketAddr),
     /// The peer is an outbound-only node, and no other member could arrange a connection to it.
+    ///
+    /// Usually the peer has no connection to its relays, because it has stopped, or because its network blocks UDP and
+    /// it has no tunnel.
     #[error("{0} accepts no connections, and no relay could arrange one")]
     OutboundOnly(NodeName),
     /// A node responds to small packets at this address, but not to packets of 1200 bytes, the minimum for QUIC. The MTU
@@ -59,6 +67,8 @@ pub enum ConnectError {
     PeerOverloaded,
     /// This node has reached [`Config::max_sessions`](crate::Config::max_sessions), or its limit of connections with
     /// the peer.
+    ///
+    /// One peer can have 16 connections, including those that are closing.
     #[error("this node accepts no more sessions or connections")]
     Overloaded,
     /// One of the nodes has reached [`max_members`](crate::config::MembershipConfig::max_members), and the other one is
@@ -109,6 +119,9 @@ pub enum ConnectError {
     NoSession,
     /// The dial has timed out, because the operating system refuses to send its packets: it has no route, this node is
     /// bound to a loopback address or a lost one, or a local firewall drops them. A later dial may succeed.
+    ///
+    /// Only Linux reports a local firewall. On an existing connection, a packet that cannot be sent counts as lost, so
+    /// a short failure ends no session.
     #[error("this host cannot send to {address}: {reason}")]
     #[non_exhaustive]
     CannotSend {
@@ -157,14 +170,28 @@ impl ConnectError {
 #[non_exhaustive]
 pub enum TunnelStep {
     /// The variable of the proxy is invalid, the proxy is not reachable, or it rejects the request.
+    ///
+    /// A proxy responds with status 401 or 407 if it needs a password, with 403 if it forbids the port, and with 5xx if
+    /// it cannot reach the server.
     Proxy,
     /// There is no TCP connection to the host of the URL, or the node has no URL.
+    ///
+    /// Usually the host is unknown, or nothing listens on the port.
     Tcp,
-    /// The TLS handshake of `wss://` failed, usually because of the certificate.
+    /// The TLS handshake of `wss://` failed, usually because the certificate of the ingress is not trusted or has
+    /// another name.
     Tls,
     /// The request for a WebSocket got a response with this status.
+    ///
+    /// The node does not follow redirects. These are the usual causes:
+    /// - 200 or 404: the path of the URL is wrong.
+    /// - 401: the ingress needs a password.
+    /// - 426: the ingress does not pass on the upgrade to a WebSocket.
+    /// - 502 or 503: the ingress has no running server.
     HttpStatus(u16),
     /// There is no valid response, or the WebSocket ended before the authentication.
+    ///
+    /// Usually the other end is frozen, or is not a node.
     WebSocket,
     /// The tunnel is open, but the peer is no member that its server can connect to.
     Forwarding,

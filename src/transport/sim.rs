@@ -44,6 +44,8 @@ const FIRST_GENERATION: u64 = 2_524_608_000_000_000;
 
 /// Counters of the datagrams on a [`Network`].
 ///
+/// Requires the feature `sim`.
+///
 /// `sent + duplicated` always equals the sum of `delivered`, `lost`, `cut`, `too_large`, `queue_full`, `filtered`,
 /// `unroutable` and the datagrams that are in flight, held for a frozen host or not yet read.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -75,6 +77,8 @@ pub struct NetworkStats {
 }
 
 /// An in-memory network. Cheap to clone; all clones share the network.
+///
+/// Requires the feature `sim`.
 ///
 /// Hosts can reach each other as soon as they exist. The seed determines the random faults separately for each
 /// direction between two hosts, so traffic elsewhere does not change them.
@@ -108,6 +112,9 @@ pub struct NetworkStats {
 /// retried calls and restarted actors. Generations follow the time of the network, which is the start of 2050 when the
 /// first node starts. In a runtime with `start_paused`, the same program and the same seed therefore repeat a run. A later
 /// `tokio::time::pause` is not enough, because it stops the clock at a random fraction of a millisecond.
+///
+/// A test can thus try many seeds, and repeat a failed seed with the same build. Give each run a runtime of its own, so
+/// that no tasks of earlier nodes remain. The placement of entities follows the seed too.
 ///
 /// These things do not depend on the seed:
 /// - Secrets and identifiers: cookies, keys, connection ids and trace ids. The signatures of ECDSA certificates vary in size.
@@ -182,6 +189,8 @@ impl Network {
     }
 
     /// Sets the conditions of one direction.
+    ///
+    /// For a host behind a NAT, pass the public address of the NAT.
     pub fn set_conditions_between(&self, from: IpAddr, to: IpAddr, conditions: Conditions) {
         self.lock().link(self.index, from.to_canonical(), to.to_canonical()).conditions = Some(conditions);
     }
@@ -250,6 +259,9 @@ impl Network {
     ///
     /// The ports are free for new nodes. The tasks of the old nodes continue, but reach no other node. The address of a NAT
     /// selects all hosts behind it.
+    ///
+    /// To simulate a killed process, also abort your own tasks of that host, and call
+    /// [`report_closed_ports`](Self::report_closed_ports) before the nodes start.
     pub fn kill(&self, ip: IpAddr) {
         for (network, ip) in self.site(ip) {
             let ports = self.lock().kill(network, ip);
@@ -342,6 +354,8 @@ impl Network {
 }
 
 /// A machine with one address on a [`Network`]. Cheap to clone; all clones refer to the same host.
+///
+/// Requires the feature `sim`.
 #[derive(Clone)]
 pub struct Host {
     network: Network,

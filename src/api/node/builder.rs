@@ -85,6 +85,24 @@ impl Node {
 }
 
 /// Configures and starts a node. Created by [`Node::member`].
+///
+/// # Roles
+/// By default, a node is a full member of its cluster. A program that comes and goes, or that other nodes cannot reach,
+/// should take a smaller role:
+///
+/// | role | started with | suits | can other nodes dial it? | membership, names, groups and topics |
+/// |---|---|---|---|---|
+/// | member | [`Node::member`] | servers | Yes. | It uses them. It can also decide on names, vote in elections, and relay packets. |
+/// | client | also [`client`](Self::client) | workers that come and go, and poor connections | Yes. | It only uses them. |
+/// | outbound-only | also [`outbound_only`](Self::outbound_only), often with `client` | laptops, and hosts behind a NAT or a firewall | No, but they reach it through relays. | It uses them, and is never a relay. |
+/// | hidden | also [`hidden`](Self::hidden) | tools that make a few calls and exit | No. | It has no access to them. |
+/// | guest | `Node::guest`, with the feature `guests` | devices that you do not trust fully | No, but its gate can call it. | It has no access to them. |
+///
+/// A *relay* is a member that forwards packets between two other nodes: see
+/// [`RelayConfig`](crate::config::RelayConfig). Hidden nodes and guests use no relays.
+///
+/// Only the role of a guest restricts what a node is allowed to do. In all other roles, the node has the credentials of
+/// the cluster and is trusted like any member, so do not give such a program to the users of your service.
 #[must_use = "a node is started by `start`"]
 pub struct NodeBuilder {
     name: Result<NodeName, StartError>,
@@ -172,6 +190,10 @@ impl NodeBuilder {
     /// [`DEFAULT_PORT`](crate::node::DEFAULT_PORT). For a DNS name
     /// of several nodes, use [`discover`](Self::discover). Invalid text fails the start with [`StartError::InvalidName`].
     ///
+    /// Names are compared as text. The seed `a@localhost` therefore fails with
+    /// [`WrongName`](crate::error::ConnectError::WrongName) if that node is named `a@127.0.0.1`. The address of a seed
+    /// may also belong to a [load balancer](Seed#load-balancers).
+    ///
     /// The start does not wait for the seeds: see [`Node::join_report`] and
     /// [`Membership::wait_for_alive`](crate::membership::Membership::wait_for_alive).
     ///
@@ -208,14 +230,18 @@ impl NodeBuilder {
 
     /// Sets the number of nodes, including this one, that bootstrap a new cluster. When that many nodes see each other
     /// and none of them is ready, the node with the lowest name bootstraps the cluster, and the others join it. Pass
-    /// the same number to all nodes. Use a majority, such as 2 of 3, so that the cluster returns from a power cut while a
-    /// node is missing.
+    /// the same number to all nodes. [Clients](Self::client) count too.
+    ///
+    /// Use a majority of your nodes, such as 2 of 3, because the cluster is bootstrapped again after each power cut.
+    /// With the full number, one missing machine would keep all others from becoming ready. With half of the nodes or
+    /// fewer, two separate clusters could form.
     ///
     /// With a DNS name that lists only ready nodes, the nodes never see each other: see [`Dns`](crate::discovery::Dns)
     /// for Kubernetes.
     ///
     /// Without this setting:
-    /// - A node without [`join`](Self::join) and [`discover`](Self::discover) bootstraps its own cluster at once.
+    /// - A node without [`join`](Self::join) and [`discover`](Self::discover) bootstraps its own cluster at once. So
+    ///   does a node whose only seed is itself.
     /// - A node with `join` waits until all its seeds are up; then the node with the lowest name bootstraps the
     ///   cluster. Each node should therefore list all others, or one that bootstraps by itself.
     /// - A node with only `discover` never bootstraps a cluster, and waits for a ready member. At least one such node
@@ -315,6 +341,10 @@ impl NodeBuilder {
     ///
     /// By default, the node binds to the host of its name if that is an IP address, and to all addresses of the machine
     /// if it is a DNS name. `[::]` includes the IPv4 addresses, on all systems that have sockets for both versions.
+    ///
+    /// On a system without such sockets, a node with a DNS name binds `0.0.0.0`. A node that is bound to any address
+    /// other than `[::]` dials only addresses of the same IP version. Two nodes without a common IP version need a
+    /// [relay](crate::config::RelayConfig) that has both.
     pub fn bind(mut self, address: SocketAddr) -> Self {
         self.bind = Some(address);
         self
@@ -322,12 +352,19 @@ impl NodeBuilder {
 
     /// Advertises another address at which peers can dial this node, in addition to the host and port of its name. At
     /// most [`MAX_ADVERTISED_ADDRESSES`] are used. Peers try them also while the lookup of the host is slow or fails.
+    ///
+    /// For example, servers in an office can keep their private addresses in their names, and each advertise a port
+    /// that the router forwards to it. A laptop then reaches them by their names in the office, and at the advertised
+    /// addresses from elsewhere. If the router forwards a port to only one server, that server relays for the others.
+    /// The laptop then depends on it, and its health is [`Degraded`](crate::membership::Health::Degraded).
     pub fn advertise(mut self, address: SocketAddr) -> Self {
         self.advertise.push(address);
         self
     }
 
     /// Runs the node on an in-memory network instead of the network of the operating system.
+    ///
+    /// Requires the feature `sim`.
     #[cfg(feature = "sim")]
     pub fn network(mut self, host: &crate::sim::Host) -> Self {
         self.network = host.into();
@@ -341,28 +378,114 @@ impl NodeBuilder {
     /// a relay asks it to dial the member, or forwards packets if the member cannot be dialled either. The first call
     /// to the node therefore takes a few round trips longer.
     ///
-    /// Without [`bind`](Self::bind), the node uses the IP address in its name while its host has that address, and
-    /// otherwise a free port on all addresses of that IP version. A name on loopback always stays on loopback.
+    /// At least one member of the cluster must accept connections. Use two or more, so that the cluster survives the
+    /// failure of one. [`RelayConfig`](crate::config::RelayConfig) describes when two outbound-only nodes get a direct
+    /// connection.
+    ///
+    /// No node dials the host in the name of an outbound-only node, so the name only has to be unique in the cluster.
+    /// Two nodes in different networks may have the same private address, and `ann@laptop` is fine too.
+    ///
+    /// # A changing address
+    /// Without [`bind`](Self::bind), the node follows its host into other networks. It uses the IP address in its name
+    /// while its host has that address. On Linux, the interface must also be up and plugged in. Otherwise the node uses
+    /// a free port on all addresses of that IP version, and that port stays open until the node stops. A name on
+    /// loopback always stays on loopback.
+    ///
+    /// The node checks its address when it starts, and then every second. After a change, it keeps its name, and the
+    /// connections that it has dialled continue. Nodes that accept connections cannot move in this way, because their
+    /// peers dial them by name. Give them a fixed address or a DNS name.
     pub fn outbound_only(mut self) -> Self {
         self.flags.not_dialable = true;
         self
     }
 
-    /// Reaches the cluster through a WebSocket to a member, for networks that block UDP. Needs the feature `tunnel`.
+    /// Reaches the cluster through a WebSocket to a member, for networks that block UDP.
+    ///
+    /// Requires the feature `tunnel`.
     ///
     /// The URL is `ws://host:port/path` or `wss://host:port/path`, and leads to any member with
-    /// [`listen_for_tunnels`](Self::listen_for_tunnels) or [`Node::serve_tunnel`]. That member is a seed, and forwards the
-    /// encrypted packets of this node to the others. Further calls add URLs, of which the node uses one at a time.
-    /// `user:password@` before the host is sent as Basic authentication, for an ingress.
+    /// [`listen_for_tunnels`](Self::listen_for_tunnels) or [`Node::serve_tunnel`]. That member is the *server* of the
+    /// tunnel. It is a seed of this node, and forwards its packets, which stay encrypted up to each member. The other
+    /// members do not need the feature. To them, this node is an [outbound-only](Self::outbound_only) node behind a
+    /// NAT.
     ///
-    /// The node becomes [outbound-only](Self::outbound_only). It uses UDP for each member that it can reach, and moves
-    /// between UDP and the tunnel without ending a session. A [hidden](Self::hidden) node uses only the tunnel.
+    /// Run two servers or more. You can use one URL that leads to all of them, or call this method once for each. The
+    /// node uses one server at a time, so it cannot reach a member through the tunnel if that server cannot reach it.
     ///
-    /// The variables `HTTPS_PROXY`, `HTTP_PROXY`, `ALL_PROXY` and `NO_PROXY` select a proxy. `wss://` trusts the authorities
-    /// of the system, or the file in `SSL_CERT_FILE`.
+    /// The name of this node must be unique, but its host need not resolve. The server looks up the names of the
+    /// members. Use [`Config::wan`] on all nodes, because with the default they declare a node dead after an outage of
+    /// a few seconds.
     ///
-    /// An invalid URL fails the start with [`StartError::InvalidTunnel`]. The start does not wait for the tunnel, and the node
-    /// never stops trying. Failures are in its log and in [`Node::join_report`].
+    /// # When the tunnel is used
+    /// The tunnel stays open, but the node prefers UDP for each member that it can reach that way. A
+    /// [hidden](Self::hidden) node uses only the tunnel, and so does a node with
+    /// [`tunnel_only`](crate::config::RelayConfig::tunnel_only). [`PeerStats::route`](crate::stats::PeerStats::route)
+    /// shows which connections are in the tunnel.
+    ///
+    /// Sessions and running calls continue after each of these events, within their own timeouts:
+    /// - If UDP packets to a member are not acknowledged for 0.5 s, or for three round trips on a long path, the node
+    ///   moves its connections with that member into the tunnel. It tests UDP again at intervals of 5 to 60 s, and
+    ///   moves them back when a test succeeds.
+    /// - If the WebSocket closes, receives nothing for 3 s, or cannot write for 30 s, the node opens another one. It
+    ///   begins with the next URL or address.
+    /// - While most members are suspected or have just died, the node tries another server every 20 s, because its own
+    ///   server may be cut off from the cluster.
+    ///
+    /// If neither UDP nor the tunnel works for [`liveness_timeout`](crate::config::ConnectionConfig::liveness_timeout),
+    /// the sessions end. The node tries again at least every 10 s, and rejoins the cluster when it succeeds.
+    ///
+    /// # Proxies
+    /// These environment variables select a proxy. They also work in lower case.
+    ///
+    /// | variable | meaning |
+    /// |---|---|
+    /// | `HTTPS_PROXY` | The proxy, as `http://user:password@host:port` or `https://...`. Percent-encode special characters. |
+    /// | `HTTP_PROXY` | Takes precedence over `HTTPS_PROXY` for a `ws://` URL, and is ignored for `wss://`. |
+    /// | `ALL_PROXY` | Applies if no other variable does. |
+    /// | `NO_PROXY` | Domains, addresses and networks that are reached without a proxy, separated by commas. Loopback never uses a proxy. |
+    ///
+    /// The node sends a CONNECT request with Basic credentials, which it never logs. It does not support SOCKS, NTLM or
+    /// PAC files. Many proxies allow only port 443.
+    ///
+    /// # Ingresses and their certificates
+    /// If the ingress in front of the server requires Basic authentication, use `wss://user:password@host/path`.
+    ///
+    /// For `wss://`, the node trusts the certificate authorities of the system, unless `SSL_CERT_FILE` or
+    /// `SSL_CERT_DIR` replaces them. `SSL_CERT_FILE` may also hold the self-signed certificate of an ingress, which
+    /// then needs its host in `subjectAltName`. After it has rejected a certificate, the node reads the authorities
+    /// again, so you can add one without a restart.
+    ///
+    /// Windows downloads many public authorities only on demand, and the node does not trigger that download. On
+    /// Windows, import the authority of the ingress, or set `SSL_CERT_FILE`.
+    ///
+    /// The node checks the dates of certificates with its own clock. A device without a clock battery therefore stays
+    /// offline after a power cut if its network also blocks NTP: see
+    /// [`ignore_tunnel_certificate_dates`](Self::ignore_tunnel_certificate_dates).
+    ///
+    /// # Costs of a tunnel
+    /// - The server needs CPU time, because it handles each packet for another member twice.
+    /// - TCP limits the rate on a lossy path. With CUBIC, the default of most systems, a loss of 1 % leaves a few
+    ///   Mbit/s. Select BBR on the sending hosts if that matters. Each lost packet also delays all connections of the
+    ///   node.
+    /// - During a large transfer, small calls wait in the buffers of proxies. The tunnel drops packets to keep this
+    ///   queue short.
+    /// - While the node is idle, the tunnel and each connection still exchange two small packets per second, even if
+    ///   the connection uses UDP. Packets have at most 1472 bytes.
+    /// - The node receives no [reports of closed ports](crate::membership::Membership#detection-of-killed-processes).
+    ///   It notices a crash only through its probes and through other members.
+    ///
+    /// # Errors
+    /// An invalid URL fails the start with [`StartError::InvalidTunnel`]. The start does not wait for the tunnel, and
+    /// the node never stops trying to open it. It logs failures as `cannot open tunnel`, and [`Node::join_report`] has
+    /// the error under [`Seed::Tunnel`]. If you pass that seed to [`Node::identify`], you get the current server or the
+    /// current error.
+    ///
+    /// - [`ConnectError::Tunnel`](crate::error::ConnectError::Tunnel) names the [step](crate::error::TunnelStep) that
+    ///   failed.
+    /// - [`ConnectError::Auth`](crate::error::ConnectError::Auth) means that the cookie or the certificate of a node is
+    ///   wrong. Its `source` has the cause.
+    /// - [`ConnectError::PeerOverloaded`](crate::error::ConnectError::PeerOverloaded) means that the server has reached
+    ///   [`max_tunnels`](crate::config::RelayConfig::max_tunnels).
     #[cfg(feature = "tunnel")]
     pub fn tunnel(mut self, url: impl Into<String>) -> Self {
         if !self.config.has_tunnel {
@@ -373,8 +496,10 @@ impl NodeBuilder {
         self.outbound_only()
     }
 
-    /// Accepts the certificates of ingresses and proxies outside of their periods of validity, for a device whose clock may be
-    /// wrong. Their authorities and names are still checked. Needs the feature `tunnel`.
+    /// Accepts the certificates of ingresses and proxies outside of their periods of validity, for a device whose clock
+    /// may be wrong. Their authorities and names are still checked.
+    ///
+    /// Requires the feature `tunnel`.
     ///
     /// QUIC inside the [tunnel](Self::tunnel) still authenticates the peers and encrypts their data. But the holder of an expired
     /// certificate can pose as the ingress or proxy, and read the passwords and tokens in their URLs.
@@ -384,13 +509,34 @@ impl NodeBuilder {
         self
     }
 
-    /// Serves the [tunnels](Self::tunnel) of other nodes on a TCP address, with any path. Needs the feature `tunnel`. By
-    /// default, a node opens no TCP port. `wss://` needs an ingress in front of it.
+    /// Serves the [tunnels](Self::tunnel) of other nodes on a TCP address, with any path. By default, a node opens no
+    /// TCP port.
     ///
-    /// A tunnel forwards nothing until its node is authenticated, and then only to members. Before that it may send 64 KiB
-    /// within `connection.handshake_timeout`. Of more than `admission.max_handshakes` such tunnels, the oldest is closed.
-    /// [`RelayConfig::max_tunnels`](crate::config::RelayConfig::max_tunnels) limits the authenticated ones.
+    /// Requires the feature `tunnel`.
     ///
+    /// The listener has no TLS of its own, so `wss://` needs an ingress in front of it. The ingress must pass on the
+    /// upgrade to a WebSocket, but needs neither sticky sessions nor a raised idle timeout. A plain `GET` returns
+    /// status 200, for its health checks. To share the port of your own HTTP server instead, use
+    /// [`Node::serve_tunnel`].
+    ///
+    /// Members that accept connections still need UDP among themselves. On a platform without UDP, let one instance be
+    /// the server, and give the others tunnels to it.
+    ///
+    /// # Limits
+    /// A tunnel forwards nothing until its node is authenticated, and then only to members. Before that, a connection
+    /// passes through two states:
+    /// 1. It sends an HTTP request of up to 16 KiB, which opens the WebSocket.
+    /// 2. It may send 64 KiB and make one handshake, to authenticate itself.
+    ///
+    /// Each state may last for [`handshake_timeout`](crate::config::ConnectionConfig::handshake_timeout), and may hold
+    /// [`max_handshakes`](crate::config::AdmissionConfig::max_handshakes) connections. At that limit, a new connection
+    /// replaces the oldest one.
+    ///
+    /// [`RelayConfig::max_tunnels`](crate::config::RelayConfig::max_tunnels) limits the authenticated tunnels, and one
+    /// node name can have four of them. Their queued packets are no part of [`Config::memory_budget`]. Each tunnel may
+    /// queue 128 KiB, and all tunnels share another 32 MiB. A tunnel queues at most 1 MiB for one member.
+    ///
+    /// # Errors
     /// The start fails with [`StartError::ListenForTunnels`] if the address cannot be bound, and with
     /// [`StartError::InvalidTunnel`] if this node is outbound-only.
     #[cfg(feature = "tunnel")]
@@ -400,6 +546,10 @@ impl NodeBuilder {
     }
 
     /// Makes this node a client: it uses the cluster, but does not decide on names or vote in elections.
+    ///
+    /// Three members, the *arbiters*, decide on each registration of a name. Programs that come and go, or that run on
+    /// a laptop or a poor connection, would delay these decisions, so start them as clients. A cluster needs at least
+    /// one node that is not a client, or registrations time out. See also the other [roles](NodeBuilder#roles).
     pub fn client(mut self) -> Self {
         self.flags.client = true;
         self
@@ -427,6 +577,8 @@ impl NodeBuilder {
 
     /// Sets the generation of the node, to test restarts and clocks that step back. The default is the start time in
     /// microseconds since 1970. An [in-memory network](crate::sim::Network#repeating-a-run) has its own time.
+    ///
+    /// Requires the feature `sim`.
     #[cfg(feature = "sim")]
     pub fn generation(mut self, generation: u64) -> Self {
         self.generation = Some(generation);

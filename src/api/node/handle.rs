@@ -19,8 +19,11 @@ use crate::util::tasks::spawn_boxed;
 
 /// A running node of a cluster, with its own QUIC endpoint. Cheap to clone.
 ///
-/// Dropping the last clone closes the connections without waiting; use [`Node::shutdown`] for a graceful shutdown.
-/// Mailboxes and addresses do not keep a node running.
+/// Use [`Node::shutdown`] to stop a node gracefully. Dropping the last clone runs only the last phase of a shutdown: it
+/// closes the connections without waiting, so running calls fail.
+///
+/// Mailboxes and addresses do not keep a node running. A service or an actor that stores a `Node` does, until the
+/// shutdown, so store the result of [`Node::downgrade`] there instead.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -126,26 +129,54 @@ impl Node {
         self.guard.shared.is_ready()
     }
 
-    /// Shuts the node down gracefully. Each phase can use the parts of the node that stop in a later one:
-    /// 1. Run the hooks of [`before_drain`](Self::before_drain), and let workers finish their jobs. Then resign
-    ///    leaderships, when the holders of their [`Leadership`](crate::election::Leadership)s have dropped them, or after
+    /// Shuts the node down gracefully: it finishes its running work, hands over to the nodes that stay, and leaves the
+    /// cluster.
+    ///
+    /// With the default settings, **a shutdown takes at most 13 s**, and one lease more if a leader hangs. If your
+    /// handlers or jobs need longer, raise [`Config::shutdown_timeout`](crate::Config::shutdown_timeout). If the
+    /// process ends without a shutdown, its running calls fail, and the other members declare the node dead.
+    ///
+    /// # Phases
+    /// A shutdown has six phases, and each of them can still use the parts of the node that stop in a later one. A
+    /// phase ends as soon as its work is done, so the times below are only limits. They apply to the default settings.
+    /// Hosts, workers and outboxes belong to the crate `distribute-entities`, publishers to `distribute-feeds`, and
+    /// gates to the feature `guests`.
+    ///
+    /// 1. **Prepare, for up to 5 s.** The hooks of [`before_drain`](Self::before_drain) run. Workers take no more jobs,
+    ///    and get 4 s to finish the ones that they have. Entities and then queues move to the hosts that stay.
+    ///    Everything else works as usual. Afterwards the node resigns its leaderships. It first waits until their
+    ///    holders have dropped each [`Leadership`](crate::election::Leadership), but at most for
     ///    [`ElectionConfig::lease_duration`](crate::config::ElectionConfig::lease_duration).
-    /// 2. Withdraw the names and group memberships of all mailboxes. Reject new calls to methods, and calls of other nodes
-    ///    to actors, with [`ShuttingDown`](crate::error::CallError::ShuttingDown). Wait for running handlers, and until
-    ///    each actor has handled the messages that have arrived. Stop the gates.
-    /// 3. Stop the children of each [`Supervisor`](crate::actor::Supervisor), and then the other actors that implement
-    ///    [`stopping`](crate::Actor::stopping).
-    /// 4. Flush the outboxes, and end the hosts of entities.
-    /// 5. Flush the publishers, and end the host of queues and the served store.
-    /// 6. Leave the cluster, like [`Membership::leave`](crate::membership::Membership::leave). Calls of other nodes that
-    ///    a mailbox has not read fail with `ShuttingDown`. Give peers time to read accepted messages, and drop the
-    ///    messages without a connection. Close the socket, and drop the handlers of all methods.
+    /// 2. **Finish, for up to 5 s.** The node withdraws the names and group memberships of all mailboxes. It rejects
+    ///    new calls to methods, and calls of other nodes to actors, with
+    ///    [`ShuttingDown`](crate::error::CallError::ShuttingDown). It waits for running handlers, and until each actor
+    ///    has handled the messages that have arrived. Gates stop, except for their feeds. If this node is the last host
+    ///    of entities, it runs no more timers, and serves only itself and the hosts that are stopping too.
+    /// 3. **Stop the actors, for up to 8 s.** Each [`Supervisor`](crate::actor::Supervisor) stops its children. Then
+    ///    the other actors that implement [`stopping`](crate::Actor::stopping) stop together.
+    /// 4. **Hand over, for up to 5 s.** Outboxes forward their messages to the queues that they can reach, and the
+    ///    hosts of entities leave.
+    /// 5. **Flush, until 12 s after the start.** Publishers wait for their subscribers, and the host of queues leaves.
+    ///    If the node serves a store, it waits for the hosts that are stopping too.
+    /// 6. **Close, for up to 3 s.** The node leaves the cluster, like
+    ///    [`Membership::leave`](crate::membership::Membership::leave). Calls of other nodes that a mailbox has not read
+    ///    fail with `ShuttingDown`. Peers get time to read the messages that were accepted for them, but messages
+    ///    without a connection are dropped. The node closes its connections and its socket, and drops its handlers and
+    ///    stores. Calls and streams that are still open fail with
+    ///    [`Disconnected`](crate::error::CallError::Disconnected). The remaining actors end after they have handled
+    ///    their messages.
     ///
-    /// The first two phases share the timeout, by default [`Config::shutdown_timeout`](crate::Config::shutdown_timeout).
-    /// The node accepts calls until phase 2, so that phase always gets `shutdown_timeout`, or the whole timeout if that is
-    /// shorter. Each later phase has time of its own, even if earlier ones hang. With the defaults, a shutdown takes at most
-    /// 13 s, and one lease more if a leader hangs. The log names the work that has not ended in time.
+    /// # Time limits
+    /// The first two phases share the timeout of the operation, which by default is `shutdown_timeout`. The node
+    /// accepts calls until phase 2, so that phase always gets `shutdown_timeout`, or the whole timeout if that is
+    /// shorter.
     ///
+    /// The later phases have less time if earlier ones were slow, but each of them always has some. If all earlier
+    /// phases hang, phase 3 still gets 1.3 s, phase 4 gets 0.4 s, phase 5 gets 0.2 s, and phase 6 gets 1 s. The limits
+    /// of the first five phases are proportional to `shutdown_timeout`. The log names the work that has not ended in
+    /// time.
+    ///
+    /// # During the shutdown
     /// An actor can await this method. The node then waits neither for that actor, nor for other actors that wait for
     /// it. Hooks and handlers of methods stop waiting for it: their calls fail, as do their sends to its full mailbox.
     ///
@@ -156,10 +187,15 @@ impl Node {
     /// handlers can send, call and connect. Handlers and actors also reach the methods of this node, and its withdrawn
     /// names and groups unless another node has them.
     ///
-    /// Afterwards sends and calls fail, mailboxes end once they are read, and the port is free. A second call waits for
-    /// the first one. If the runtime of the node has ended, the node has stopped too, and this function returns at
-    /// once.
+    /// A task that a handler or an actor spawns does not have this privilege, so its calls to the methods of this node
+    /// are rejected from phase 2 on. From that phase on, the node also registers no names, and joins no groups or
+    /// elections.
     ///
+    /// # After the shutdown
+    /// Sends and calls fail, mailboxes end once they are read, and the port is free. A second call waits for the first
+    /// one. If the runtime of the node has ended, the node has stopped too, and this function returns at once.
+    ///
+    /// # Example
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
     /// # async fn main() -> Result<(), distribute::Error> {
@@ -193,6 +229,9 @@ impl Node {
     /// The node remains a member and keeps its connections. Its mailboxes and actors accept messages and calls to their
     /// addresses. Draining cannot be undone; the node can only be shut down afterwards. Use it if your process has work
     /// to do between the last call and the shutdown.
+    ///
+    /// Hosts of entities and publishers end during the drain. The [`stopping`](crate::Actor::stopping) hooks of actors
+    /// run only in the later shutdown, so they no longer find them on this node.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]

@@ -76,6 +76,9 @@ impl Node {
     }
 
     /// Returns the nodes with which this node has a session, sorted by name.
+    ///
+    /// These may be fewer than the members, especially in a [large
+    /// cluster](crate::membership::Membership#large-clusters).
     #[doc(alias = "nodes")]
     pub fn sessions(&self) -> Vec<NodeId> {
         let shared = self.shared();

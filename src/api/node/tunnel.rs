@@ -55,17 +55,46 @@ impl Discovery for TunnelSeed {
 
 impl Node {
     /// Returns the TCP address of [`listen_for_tunnels`](crate::node::NodeBuilder::listen_for_tunnels), with the actual
-    /// port. `None` if the node has no listener. Needs the feature `tunnel`.
+    /// port. `None` if the node has no listener.
+    ///
+    /// Requires the feature `tunnel`.
     pub fn tunnel_addr(&self) -> Option<SocketAddr> {
         self.shared().tunnels.listener_address
     }
 
     /// Responds to the HTTP request of a [tunnel](crate::node::NodeBuilder::tunnel), so that tunnels can share the port of
-    /// your HTTP server. Needs the feature `tunnel`, and a server that is built on hyper 1 with upgrades, such as axum.
+    /// your HTTP server. The server must be built on hyper 1 with upgrades, such as axum.
+    ///
+    /// Requires the feature `tunnel`.
     ///
     /// After the response, the node owns the connection until the tunnel ends or the node stops. It authenticates the peer
     /// itself, with the limits of [`listen_for_tunnels`](crate::node::NodeBuilder::listen_for_tunnels). Set `TCP_NODELAY`
-    /// on the connections of the server, or calls can take 40 ms longer. The guide's chapter on tunnels has an example.
+    /// on the connections of the server, or calls can take 40 ms longer.
+    ///
+    /// ```no_run
+    /// use axum::extract::{Request, State};
+    /// use axum::response::IntoResponse;
+    /// use axum::serve::ListenerExt;
+    /// use axum::{Router, routing};
+    /// use distribute::{Cookie, Node};
+    ///
+    /// async fn tunnel(State(node): State<Node>, request: Request) -> impl IntoResponse {
+    ///     node.serve_tunnel(request)
+    /// }
+    ///
+    /// #[tokio::main]
+    /// async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    ///     let node = Node::member("shop@127.0.0.1", Cookie::load("cluster.cookie")?).start().await?;
+    ///     let router = Router::new().route("/cluster", routing::get(tunnel)).with_state(node);
+    ///     let listener = tokio::net::TcpListener::bind("0.0.0.0:8080").await?;
+    ///     // Without this option, small packets wait for each other.
+    ///     let listener = listener.tap_io(|stream| drop(stream.set_nodelay(true)));
+    ///     axum::serve(listener, router).await?;
+    ///     Ok(())
+    /// }
+    /// ```
+    ///
+    /// The response has one of these statuses:
     ///
     /// | status | meaning |
     /// |---|---|

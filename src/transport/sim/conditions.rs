@@ -12,6 +12,8 @@ const MAX_FLIGHT: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 
 /// Network conditions in one direction between two hosts.
 ///
+/// Requires the feature `sim`.
+///
 /// ```
 /// use std::time::Duration;
 ///

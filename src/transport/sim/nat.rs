@@ -12,6 +12,8 @@ const PUBLIC: RangeInclusive<u16> = 32_768..=49_151;
 
 /// Behaviour of a NAT, a router between a private network and an outer one.
 ///
+/// Requires the feature `sim`.
+///
 /// A host behind a NAT can send to outside addresses. The NAT replaces the source by its own public address and a port,
 /// and remembers this *mapping*. Datagrams to this port are forwarded to the host if they come from an address to which
 /// the host has sent (address and port-dependent filtering, RFC 4787). All others are dropped.
