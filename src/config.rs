@@ -40,7 +40,8 @@ use crate::error::ConfigError;
 /// when the node starts.
 ///
 /// It can be read from a file through serde. Missing settings have the default, unknown ones are errors, and durations are
-/// text such as `"5s"` or `"1min 30s"`.
+/// text such as `"5s"` or `"1min 30s"`. The defaults are those of [`Config::lan`]. To start from another preset,
+/// serialize that preset, and edit the result.
 ///
 /// There are three presets for membership timing: [`Config::lan`] (the default), [`Config::wan`] and [`Config::local`].
 /// Use the same preset on all nodes of a cluster. A node with shorter suspicion timeouts declares members dead that the
@@ -55,6 +56,23 @@ use crate::error::ConfigError;
 /// config.membership.indirect_probes = 5;
 /// assert!(config.validate().is_ok());
 /// ```
+///
+/// # Settings that affect other limits
+/// Some settings have a second effect when they differ from their defaults:
+///
+/// | setting | second effect |
+/// |---|---|
+/// | [`max_handlers`](Self::max_handlers) | A changed value also limits the streaming calls, unless [`rpc.max_streams`](RpcConfig::max_streams) is set. |
+/// | [`rpc.max_handlers_per_peer`](RpcConfig::max_handlers_per_peer) | A changed value also limits the streaming calls of a peer, unless [`rpc.max_streams_per_peer`](RpcConfig::max_streams_per_peer) is set. |
+/// | [`quic.send_window`](QuicConfig::send_window), and the budgets in [`flow_control`](Self::flow_control) | A changed value overrides its share of [`memory_budget`](Self::memory_budget). |
+/// | [`flow_control.max_mailboxes_per_peer`](FlowControlConfig::max_mailboxes_per_peer) | A changed value applies to all peers, whereas the default limits only peers before version 0.1.3 to that number. |
+/// | [`flow_control.initial_window`](FlowControlConfig::initial_window) | With a lowered value, a mailbox takes only its window from another node, instead of its whole capacity. |
+/// | [`flow_control.max_window`](FlowControlConfig::max_window) | A value below [`mailbox_capacity_bytes`](FlowControlConfig::mailbox_capacity_bytes) lowers that capacity for the messages of other nodes. |
+/// | [`flow_control.send_buffer_size`](FlowControlConfig::send_buffer_size) | With a lowered value, broadcasts and `try_send` queue only twice this size. |
+///
+/// Raising a setting can therefore lower a limit. For example, with `max_handlers` at 8192, a node serves 8192
+/// streaming calls instead of 32768. In such a case, the node logs the warning `raised setting lowers a limit` when it
+/// starts, together with the remedy.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 #[non_exhaustive]
@@ -63,9 +81,12 @@ pub struct Config {
     ///
     /// A send, a call or a `connect` to a node without a session waits at most this long. If the value is too short,
     /// busy peers and debug builds cannot be reached. If it is too long, callers hang on a host that is down.
+    ///
+    /// On a slow path, it must cover three round trips. The first dial through a [relay](RelayConfig) takes about 15
+    /// round trips to the relay.
     #[serde(with = "duration")]
     pub connect_timeout: Duration,
-    /// Timeout of calls, broadcasts and gathers, unless they set another one. Default 5 s.
+    /// Timeout of calls, broadcasts and gathers, unless they set another one. Default 5 s, in all presets.
     #[serde(with = "duration")]
     pub call_timeout: Duration,
     /// Maximum time that `shutdown` waits for running handlers and for accepted messages to be flushed. Default 5 s.
@@ -78,18 +99,67 @@ pub struct Config {
     #[serde(with = "duration")]
     pub idle_timeout: Duration,
     /// Maximum size of the body of a message, request or response, in bytes, for sending and receiving. Default 16 MiB.
+    ///
+    /// To send larger ones, raise it on both nodes.
     pub max_message_size: usize,
-    /// Sum of the 13 memory budgets that peers can fill, in bytes. Default `None`: the settings in
-    /// [`flow_control`](Self::flow_control) size them, to 3.3 GiB in total. Nothing is allocated in advance.
+    /// Limit for the memory that peers can make this node use, in bytes. Set it in a container with little memory.
     ///
-    /// The sum must be at least 52 MiB, and 41 MiB more than six times [`max_message_size`](Self::max_message_size):
-    /// 137 MiB with its default. It also lowers `quic.send_window`, `flow_control.window_budget_per_peer` and
-    /// `flow_control.large_message_budget_per_peer`, except for the mailbox credit of peers from version 0.1.3 on. Each
-    /// budget setting that differs from its default overrides the sum for its own budgets.
+    /// The limit is the sum of 13 separate limits, the *budgets*. The default is `None`, which leaves the size of each
+    /// budget to the settings in [`flow_control`](Self::flow_control). With their defaults, the budgets add up to
+    /// 3.3 GiB. Nothing is allocated in advance.
     ///
-    /// It is no limit for the process. Initial credit, send buffers and the requests of running handlers have their own
-    /// settings. With 128 MiB and messages of up to 4 MiB, one host can send on about 1,200 streams, and have
-    /// 2.5 MB in flight. The streams of queues, feeds and watches have memory outside of the sum.
+    /// The sum must be at least 52 MiB, and at least 41 MiB more than six times
+    /// [`max_message_size`](Self::max_message_size). With the default size of messages, the minimum is 137 MiB.
+    ///
+    /// # Memory beyond the sum
+    /// The sum is no limit for the whole process. In a container, also leave room for:
+    /// - 192 KiB of [credit](FlowControlConfig) for each session, and about 500 bytes for each mailbox to which it has
+    ///   sent.
+    /// - The memory that [each connection may hold](FlowControlConfig::large_message_budget), and an incomplete value
+    ///   of up to 64 KiB for each stream.
+    /// - [Send buffers and queued messages](FlowControlConfig::send_buffer_size), the [requests of running
+    ///   handlers](RpcConfig::max_request_bytes), and the values that your program has read.
+    /// - Two budgets that the streams of queues, feeds and watches have for themselves. Their stream readers take 8 KiB
+    ///   for each stream, by default up to 512 MiB. Their large requests have a budget of the same size as the one in
+    ///   the table below.
+    /// - 8 MiB of unused buffers that are kept for later transfers. After the first large transfer, glibc may also keep
+    ///   2 MiB in each arena (see `MALLOC_TRIM_THRESHOLD_`).
+    ///
+    /// # Effects of a small sum
+    /// A small sum limits the number of streams on which one host can send to this node. With the default
+    /// `max_message_size`, that is about 500 streams at 137 MiB, and about 2,000 at 256 MiB. At 256 MiB, unread
+    /// messages may take 16 MiB, which is enough for one small broadcast to 100,000 members. With a sum of 128 MiB and
+    /// messages of up to 4 MiB, one host can send on about 1,200 streams, and have 2.5 MB in flight.
+    ///
+    /// The sum also lowers `quic.send_window`, `flow_control.window_budget_per_peer` and
+    /// `flow_control.large_message_budget_per_peer`, except for the mailbox credit of peers from version 0.1.3 on.
+    ///
+    /// # The budgets
+    /// The sum is divided among the budgets in proportion to the column "parts", except that large requests, large
+    /// frames and waiting data each get at least twice `max_message_size`. The column "setting" names the field of
+    /// [`FlowControlConfig`] that sizes a budget without a sum. If that field differs from its default, it also
+    /// overrides the sum for its budgets.
+    ///
+    /// | budget | what it holds | when it is exhausted | default | setting | parts |
+    /// |---|---|---|---:|---|---:|
+    /// | mailbox windows | Unread messages and their credit. The recipients of a broadcast share its body. | Only mailboxes that are being read get more. | 256 MiB | `window_budget` | 2 |
+    /// | large messages | Reserves for mailboxes that are being read. 25 % is for readers that are waiting. | Senders wait. | 256 MiB | `large_message_budget` | 2 |
+    /// | stream windows | The growth of the windows of streams, up to `rpc.stream_window`. | The windows stay small. | 256 MiB | `window_budget` | 2 |
+    /// | large stream windows | The growth of these windows beyond that size. | The windows stay small. | 256 MiB | `window_budget` | 1 |
+    /// | large requests | Streamed requests above 16 KiB that exceed their window, until they are read. | Senders wait. | 256 MiB | `large_message_budget` | 2 |
+    /// | stream readers | 8 KiB for each incoming stream. Without a sum, it has room for all calls of one peer. | Streaming calls fail with `Overloaded`. | 288 MiB | `large_message_budget` | 4 |
+    /// | large frames | Incomplete frames above 64 KiB. | The frames wait. | 256 MiB | `large_message_budget` | 2 |
+    /// | small frames | Other incomplete messages and calls, and messages that wait for an earlier one. | From 75 % on, each connection uses 2 MiB of spare memory. A session ends if its host exceeds its share. | 256 MiB | `large_message_budget` | 4 |
+    /// | waiting data | Data in QUIC whose frame is waiting for memory. | The sender pauses its large frames, and the window of its connection grows by 25 %. | 256 MiB | `large_message_budget` | 2 |
+    /// | receive windows | The growth of the windows of connections. | Idle connections are replaced. | 256 MiB | `large_message_budget` | 2 |
+    /// | sent data | Unacknowledged data beyond 8 MiB per connection. | Transfers are slower. | 256 MiB | `large_message_budget` | 1 |
+    /// | declarations | The types and methods that peers have declared. | The session ends. | 256 MiB | `large_message_budget` | 1 |
+    /// | directory frames | Frames about names and groups that peers have not read. | The session ends. | 256 MiB | `large_message_budget` | 1 |
+    /// | **sum** | | | **3.3 GiB** | | 26 |
+    ///
+    /// The first two budgets also have a limit for each peer, and each of them has room for one more message of the
+    /// maximum size. Of each other budget, the peers at one address get at most half. Unread messages count until they
+    /// are read, even after the end of their session.
     pub memory_budget: Option<usize>,
     /// Maximum number of sessions. Default 16384, the same as
     /// [`membership.max_members`](MembershipConfig::max_members).
@@ -135,6 +205,8 @@ pub struct Config {
     pub(crate) role: Role,
     /// Serves the [inspection](crate::inspect) of this node to the other nodes, for tools and dashboards. Default true.
     /// While it is not used, it only costs the memory of the latest 512 events.
+    ///
+    /// A node that is built without the feature `macros` does not serve it.
     pub inspection: bool,
     /// Lets other nodes drain this node and replace its cookie, through the service
     /// [`Management`](crate::manage::Management), which describes the risk. Default false.
@@ -208,6 +280,45 @@ impl Config {
     /// `gossip_to_dead_time` 60 s and `sync_interval` 60 s. In addition, `dial_allowance` is 3 s and `dead_retention`
     /// 20 min. The timeouts for connecting and handshakes are 10 s, and `connection.generation_check_timeout` is 3 s.
     /// The times in `registry` and `election` are three times as long.
+    ///
+    /// # Time limits on poor links
+    /// Use this preset on all nodes. Start a node on a poor link as a [client](crate::node::NodeBuilder::client), and
+    /// raise its [`call_timeout`](Self::call_timeout), which this preset does not change.
+    ///
+    /// Where a plain call succeeds, the other operations of this library and of entities succeed too, if their timeout
+    /// allows for several round trips. Tests check this at a round trip of 1.2 s, on a saturated link, behind a hard
+    /// NAT, in a tunnel, and after a start during an outage.
+    ///
+    /// A few limits do not adapt to the path, and a longer timeout of an operation does not extend them:
+    ///
+    /// | limit | default | with this preset | must cover |
+    /// |---|---|---|---|
+    /// | [`connect_timeout`](Self::connect_timeout) | 5 s | 10 s | Three round trips, or about 15 round trips to the relay for the first dial through one. |
+    /// | [`election.lease_duration`](ElectionConfig::lease_duration) | 1.5 s | 4.5 s | Several round trips between the voters. Other nodes may be far away. |
+    /// | `Hosting::lease_duration` in `distribute-entities` | 5 s | 5 s | Several round trips from a host of entities to its store. Callers may be far away. |
+    /// | [`registry.grant_timeout`](RegistryConfig::grant_timeout) | 10 s | 30 s | Two round trips. |
+    /// | [`connection.liveness_timeout`](ConnectionConfig::liveness_timeout) | 10 s | 10 s | The longest outage that a session should survive. The session also ends if the peer is declared dead. |
+    ///
+    /// After a long outage, a node rejoins its cluster within about
+    /// [`reconnect_interval`](MembershipConfig::reconnect_interval). Its names and groups return without new
+    /// registrations.
+    ///
+    /// # Long and lossy paths
+    /// Transfers adapt to their path with any preset. On a path without loss or jitter, the default settings suit up to
+    /// about 1 Gbit/s at a round trip of 150 ms. [`CongestionControl::LossTolerant`] describes the effects of loss,
+    /// jitter and other traffic.
+    ///
+    /// Windows grow to the amount of data that the path holds, within the [memory budgets](Self::memory_budget), and
+    /// shrink when they are not used. If a path holds more than 32 MiB, raise these settings on both nodes:
+    /// - [`quic.stream_window`](QuicConfig::stream_window) and [`quic.send_window`](QuicConfig::send_window).
+    /// - [`flow_control.max_window`](FlowControlConfig::max_window) and
+    ///   [`flow_control.window_budget_per_peer`](FlowControlConfig::window_budget_per_peer).
+    /// - For streaming calls, also [`rpc.stream_window`](RpcConfig::stream_window), because their windows grow only to
+    ///   32 MiB by themselves. A node may then buffer this amount for each stream that it does not read.
+    ///
+    /// The buffer of the UDP socket holds the packets that arrive while a node is busy. A node requests 2 MiB, and logs
+    /// `socket receive buffer is limited` if it gets less. Many Linux systems allow only 208 KiB, so run
+    /// `sysctl net.core.rmem_max=2097152` on hosts with fast transfers.
     #[must_use]
     pub fn wan() -> Self {
         let secs = Duration::from_secs;

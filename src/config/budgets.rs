@@ -1,4 +1,4 @@
-//! Sizes of the memory budgets of a node. `docs/operations.md` has the same table.
+//! Sizes of the memory budgets of a node. The documentation of [`Config::memory_budget`] has the same table.
 
 use super::check::{KIB, MIB, check};
 use super::{Config, FlowControlConfig};
@@ -127,9 +127,9 @@ mod tests {
     }
 
     #[test]
-    fn table_of_the_manual_lists_each_pool_and_their_sum() {
-        let manual = include_str!("../../docs/operations.md");
-        let mut rows = manual.lines().skip_while(|line| !line.starts_with("| budget |")).skip(2);
+    fn table_of_the_documentation_lists_each_pool_and_their_sum() {
+        let docs = include_str!("../config.rs").lines().filter_map(|line| line.trim_start().strip_prefix("/// "));
+        let mut rows = docs.skip_while(|line| !line.starts_with("| budget |")).skip(2);
         let defaults = Config::default();
         let marked = FlowControlConfig { window_budget: 0, ..FlowControlConfig::default() };
         for pool in Pool::ALL {

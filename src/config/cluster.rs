@@ -10,6 +10,9 @@ use crate::error::ConfigError;
 
 /// Parameters of the membership protocol (SWIM with Lifeguard) and of gossip. Names and defaults follow memberlist
 /// where it has the setting.
+///
+/// [`Membership`](crate::membership::Membership) describes how killed processes are detected, and what changes in a
+/// large cluster.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 #[non_exhaustive]

@@ -178,6 +178,44 @@ impl AdmissionConfig {
 /// A relay learns which nodes communicate, when, and how much. The traffic is encrypted between the two nodes. If a
 /// cookie is the only authentication, a malicious relay can nevertheless read and change it, because each member can
 /// create a certificate for any name. Certificates of a PKI prevent this.
+///
+/// # Nodes behind NATs
+/// A NAT passes incoming packets only from addresses to which its node has sent. To open both NATs, two nodes therefore
+/// dial each other at the same moment, which is called *hole punching*. The result depends on the networks:
+///
+/// | situation | connection |
+/// |---|---|
+/// | One of the nodes can be dialled. | It is direct. |
+/// | Both are behind NATs or firewalls. | It starts through a relay, and becomes direct within a second if the NATs allow it. |
+/// | Both are behind the same NAT. | It starts through a relay, and becomes direct between their private addresses. |
+/// | One NAT uses another port for each destination, as in many company networks and mobile networks. This is a *hard* NAT. | It stays on a relay. |
+///
+/// [`PeerStats::route`](crate::stats::PeerStats::route) shows whether a connection is direct, and the reason if it is
+/// not. A direct connection is faster, and costs the relay nothing. To get one despite a hard NAT, forward a UDP port
+/// to one of the nodes, use the public address in its name, and do not make it outbound-only.
+///
+/// Sessions continue when a relay fails, and when a NAT changes its public address. If the direct path between two NATs
+/// fails, its packets pass through a relay within a few seconds, and a relayed connection replaces it if the failure
+/// lasts. Without a working relay, the session ends after [`liveness_timeout`](ConnectionConfig::liveness_timeout), and
+/// the next call starts a new one. If the only member that can be dialled restarts, the other nodes reach each other
+/// again within [`reconnect_interval`](crate::config::MembershipConfig::reconnect_interval).
+///
+/// # When a direct path fails
+/// A firewall rule or a missing route can separate two members that both reach a third one, in one direction or in
+/// both. The third member then relays their packets. Their calls wait for 1 to 2 s and about 15 round trips, but their
+/// session continues. They try a direct connection again every 10 s. Packets pass through at most one relay.
+///
+/// A path also counts as failed if it loses more than 80 % of the data, for example because its MTU has become too
+/// small. This takes a few seconds longer to notice.
+///
+/// A relay is slower and has a limited rate, so you should repair the path. From about 10 s after the failure:
+/// - Calls to a group prefer the members with a direct path.
+/// - The node that cannot dial its peer reports [`HealthIssue::Relayed`](crate::membership::HealthIssue::Relayed), and
+///   logs `member reachable only through a relay` with the error.
+/// - `distribute doctor` reports the two nodes as an `unreachable-pair`.
+///
+/// A firewall between two members is therefore no access control. Use an [allow list](crate::node::NodeBuilder::allow)
+/// or a [blocked key](crate::trust::Trust), which also apply through a relay.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 #[non_exhaustive]
@@ -230,10 +268,24 @@ impl RelayConfig {
 #[non_exhaustive]
 pub enum CongestionControl {
     /// CUBIC that does not take random loss of up to 3 % for congestion, unless the path has a standing queue. This is the
-    /// default. `docs/benchmarks.md` has its rates on lossy paths.
+    /// default.
     ///
-    /// It shares a congested path with TCP about equally, and gets less on a long one. Behind a rate limit that drops
-    /// packets without queueing them, it takes more than TCP.
+    /// It shares a congested path with TCP about equally at a round trip of 40 ms, and gets the smaller share at
+    /// 150 ms. Behind a rate limit that drops packets without queueing them, it takes more than TCP. Choose
+    /// [`Cubic`](Self::Cubic) if that matters.
+    ///
+    /// Most of the following figures come from a simulated network:
+    /// - **Random loss** of up to 3 % hardly slows a transfer of 100 Mbit/s at a round trip of 40 ms. Above 4 %, the
+    ///   rate falls quickly. At 1 Gbit/s and 150 ms, a loss of 1 % already costs more than half of the rate.
+    /// - **Reordered packets** add to the random loss only if they are late by more than 37.5 % of a round trip, or by
+    ///   more than 128 packets.
+    /// - **Jitter** of 5 ms hardly slows a transfer of 100 Mbit/s. At 1 Gbit/s it costs most of the rate, because
+    ///   packets arrive more than 128 packets late. Jitter also hides a short queue, so a node takes more than TCP on a
+    ///   path with such a queue.
+    ///
+    /// A transfer also makes room for other work. While small calls run on the same connection, they overtake its data,
+    /// and the transfer keeps the queue of the network short. Messages to mailboxes do not count as calls here. A
+    /// transfer also slows down to empty a very long queue. Neither helps if other traffic fills the queue.
     #[default]
     LossTolerant,
     /// Plain CUBIC (RFC 9438), the default of TCP on most systems. It treats each lost packet as congestion.
@@ -253,6 +305,8 @@ pub struct QuicConfig {
     ///
     /// With more streams, fewer calls share a packet. A long path with loss needs no higher value: overlapping calls get up
     /// to 16 further streams there.
+    ///
+    /// A lost packet therefore delays only a few other calls. Each streaming call has a stream of its own.
     pub call_streams: usize,
     /// Number of large messages that are passed to QUIC concurrently on one connection. The same number applies to
     /// large requests and responses. Default 4, at most 8. It applies to the sizes between two powers of two. The
@@ -273,6 +327,10 @@ pub struct QuicConfig {
     ///
     /// Both start at 256 KiB or less, and follow the amount of data that the path carries in a round trip. They take their
     /// memory from [budgets](crate::config::FlowControlConfig::large_message_budget) of the node.
+    ///
+    /// QUIC cannot take back the window of a peer that sends nothing. If another connection lacks that memory, the node
+    /// therefore closes the idle connection, and its session continues. Only a
+    /// [hidden](crate::node::NodeBuilder::hidden) node keeps its window until it disconnects.
     pub send_window: u32,
     /// Buffer for received datagrams, in bytes per connection. Default 64 KiB.
     pub datagram_buffer_size: usize,
@@ -280,6 +338,11 @@ pub struct QuicConfig {
     /// segmentation offload, ten segments must fit in 64 KiB. On Linux, the search ends at the MTU of the interface.
     /// If the system does not report that MTU, as on macOS and Windows, the search ends at 1452.
     /// The setting does not apply between nodes on one machine.
+    ///
+    /// Large packets save CPU time. A node remembers the size for a host if it is the maximum or the size for Ethernet.
+    /// Otherwise each connection searches again, which sends up to 40 kB. If the path stops carrying large packets, the
+    /// connection falls back to 1200 bytes, and the next connection searches again.
+    /// [`ConnectionStats::mtu`](crate::stats::ConnectionStats::mtu) has the current size.
     pub max_mtu: u16,
     /// Congestion control between hosts. Default [`CongestionControl::LossTolerant`].
     /// With [`CongestionControl::Cubic`], short paths also keep the standard rate of acknowledgements, even within a host.
