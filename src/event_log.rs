@@ -1,7 +1,7 @@
 //! Counters and log events for everything that an operator may need to diagnose.
 //!
-//! The targets, messages and fields are documented in `docs/operations.md`. Payloads, metadata and secrets are never
-//! logged.
+//! The targets, messages and fields are a released interface, which the documentation of [`crate::trace`] lists.
+//! Payloads, metadata and secrets are never logged.
 
 use std::cell::LazyCell;
 use std::collections::{BTreeSet, VecDeque};
@@ -105,7 +105,10 @@ impl PacketCounters {
     }
 }
 
-/// A notable event of a node, which was also logged. `docs/operations.md` lists the events.
+/// A notable event of a node, which was also logged as one of its [log events](crate::trace#log-events).
+///
+/// A node remembers `dial failed` and `duplicate node rejected` at most once per second each, and does not repeat them
+/// for the same peer. Its log and its counters include all of them.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 #[cfg_attr(not(feature = "macros"), allow(unreachable_pub, reason = "only the inspection exports it"))]

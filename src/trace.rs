@@ -1,4 +1,202 @@
-//! W3C trace context, which travels with calls and messages.
+//! Traces that follow an operation across nodes, and the log events of a node.
+//!
+//! A [`TraceContext`] travels with calls and messages, and its [`TraceId`] connects the log lines of one operation on
+//! several nodes. The rest of this page describes [OpenTelemetry](#opentelemetry), the [log events](#log-events) and
+//! the [spans](#spans).
+//!
+//! # OpenTelemetry
+//! Enable the feature `opentelemetry`, and install the layer of `tracing-opentelemetry`. Use the version of that crate
+//! on which this library depends. The library cannot see the spans of other versions, so each node would start its own
+//! trace, without an error.
+//!
+//! A call within a span then gets a client span, which is the parent of the handler's span on the other node. This
+//! applies to calls, streams, actors and entities. Timers of entities and the calls of a watch start traces of their
+//! own.
+//!
+//! The span of a handler has the target `distribute::call` and the level `info`, and is named after its method. It has
+//! the attributes `rpc.system.name` and `rpc.method`. Unless it belongs to an actor, it also has
+//! `rpc.response.status_code`, and `error.type` if the handler has failed or returned an `Err`. A client span has the
+//! same attributes, and its time includes dials and retries. For a call to a mailbox, it is named after the tag of the
+//! message. The spans of the library's own calls have the level `debug`.
+//!
+//! If a filter hides these spans, your own spans still form one trace. [`TraceId::scope`] follows the decision of the
+//! sampler. `tracestate` and baggage are not sent to other nodes.
+//!
+//! # Log events
+//! Nodes log through the crate `tracing`, which prints nothing until your program installs a subscriber. All targets
+//! start with `distribute`. The levels have these meanings:
+//!
+//! | level | meaning |
+//! |---|---|
+//! | error | An operator must act. For example, the node was superseded by a newer generation, its certificate has expired, or it cannot write its votes. |
+//! | warn | Data was lost, a peer or a call was rejected, or a conflict was resolved. |
+//! | info | The node, one of its sessions or one of its leaderships has started or ended. |
+//! | debug | Details for troubleshooting, such as failed dials with their causes, changes of members, and calls that fail over. |
+//! | trace | Each membership packet, each received frame about names and groups, and each read and write of a stream. |
+//!
+//! Nodes never log message bodies, metadata, the error texts of codecs, cookies or keys. They do log the names of
+//! nodes, mailboxes, groups and methods, and the tags of messages.
+//!
+//! The events below have stable targets, messages and fields, so you can use them in filters and alerts. There is one
+//! table for each target. Each occurrence is logged once, and [`Node::stats`](crate::Node::stats) and
+//! [`Election::stats`](crate::election::Election::stats) count most of them.
+//!
+//! Peers can cause some events at any rate. Their level is given as "warn (limited)": at most one event of each kind
+//! per second is logged as a warning, and the others are logged at the level debug.
+//!
+//! ## `distribute::node`
+//! | message | level | fields | notes |
+//! |---|---|---|---|
+//! | `node started` | info | `node`, `cluster`, `address` | |
+//! | `socket receive buffer is limited` | info | `size`, `requested`, `hint` | The system grants less than 2 MiB. |
+//! | `node stopping`, `node stopped` | info | | |
+//! | `drain hook panicked`, `drain hook cancelled at shutdown timeout` | warn | | The drain continues. |
+//! | `handlers still running at shutdown timeout` | warn | `handlers`, `methods`, `actors` | |
+//! | `actors still running at shutdown timeout` | warn | `actors`, `types` | |
+//! | `work unfinished at shutdown timeout` | warn | `phase`, `work` | The work belongs to a worker, gate, host, outbox, publisher or store. |
+//! | `waiting for other members` | warn | `live`, `hint` | The node is not ready after 1 min. The event is repeated at doubling intervals of up to 6 h, and when the cause changes. |
+//! | `node not reachable under its name` | warn | `peer`, `reason`, `hint` | Three checks by other members have failed in a row. |
+//! | `node reachable under its name again` | info | `peer` | |
+//! | `seed not reachable` | info | `seed`, `error` | The lookup or the dial of the seed has failed. |
+//! | `cannot connect to a gate` | warn | `error` | |
+//! | `gate is cut off from its cluster` | warn | `responding` | |
+//! | `cannot join the group of a guest` | warn | `guest`, `error` | |
+//! | `superseded by a newer generation; node stops` | error | `by` | |
+//! | `clock was behind; node continues with a new generation` | warn | `node` | |
+//! | `local address changed` | info | `named`, `address` | The host of an outbound-only node has lost or regained the address in its name. |
+//!
+//! ## `distribute::session`
+//! | message | level | fields | notes |
+//! |---|---|---|---|
+//! | `session started` | info | `peer` | |
+//! | `session ended` | info | `peer`, `reason` | The peer has left, the program has disconnected it, or this node stops. |
+//! | `session lost` | warn | `peer`, `reason` | The session has ended for any other reason. |
+//! | `disconnecting peer` | warn | `peer`, `cause`, and also `error` if the peer is no longer trusted | This node ends the session. |
+//!
+//! ## `distribute::protocol`
+//! | message | level | fields | notes |
+//! |---|---|---|---|
+//! | `frame rejected` | warn | `peer`, `reason`, and usually `connection` | The connection is closed. |
+//!
+//! ## `distribute::connection`
+//! | message | level | fields | notes |
+//! |---|---|---|---|
+//! | `member reachable only through a relay` | warn | `peer`, `error`, `hint` | |
+//! | `member reachable directly again` | info | `peer` | |
+//! | `connection rejected` | warn (limited) | `address`, `reason` | The peer is not authenticated, or a limit is reached. |
+//! | `cannot open tunnel` | warn | `error` | It is logged once for each different error during an outage. |
+//! | `tunnel opened` | info | `peer` | |
+//! | `tunnel closed` | info | `peer`, `reason` | |
+//! | `no direct path` | warn (limited) | `peer`, `error` | It is logged once for each [known cause](crate::error::ConnectError) of a failed dial. |
+//! | `packet not sent` | info | `error` | The system starts to refuse packets to an address. It is logged at most once per second. |
+//! | `dial failed` | debug | `peer`, `error` | |
+//! | `peer blocked`, `peer unblocked` | debug | `peer` | Sends to the peer start or stop waiting. |
+//!
+//! ## `distribute::conflict`
+//! | message | level | fields | notes |
+//! |---|---|---|---|
+//! | `duplicate node rejected` | warn | `live`, `rejected` | |
+//! | `name lost in conflict` | warn | `scope`, `name`, `mailbox`, `winner` | |
+//! | `conflict resolver failed; keeping the older registration` | warn | `scope`, `name`, `error` | |
+//!
+//! ## `distribute::registry`
+//! | message | level | fields | notes |
+//! |---|---|---|---|
+//! | `names or memberships dropped` | warn (limited) | `hint` | Other nodes have more than `registry.max_entries`. |
+//!
+//! ## `distribute::membership`
+//! | message | level | fields | notes |
+//! |---|---|---|---|
+//! | `member declared dead` | warn | `member` | |
+//! | `membership list full` | warn | `hint` | Another node has found no room in the list of this node, or this node has found none at a peer. |
+//! | `member changed` | debug | `member`, `change` | |
+//!
+//! ## `distribute::election`
+//! | message | level | fields | notes |
+//! |---|---|---|---|
+//! | `leadership acquired` | info | `election`, `token` | |
+//! | `leadership lost` | info | `election`, `token`, `reason` | |
+//! | `cannot write vote; node does not vote` | error | `election`, `error` | |
+//! | `vote directory is empty; node starts as a new voter` | warn | `path` | |
+//! | `vote written; node votes again` | info | `election` | |
+//!
+//! ## `distribute::message`
+//! | message | level | fields | notes |
+//! |---|---|---|---|
+//! | `undecodable message` | warn (limited) | `mailbox`, `from`, `tag`, `version`, `reason` | The mailbox skips the message. |
+//! | `undecodable publication` | warn (limited) | `topic`, `from`, `reason` | The subscription skips the publication. |
+//! | `type is read with a guess` | warn | `path`, `guess` | It is logged once for each [guess](crate::node::NodeBuilder::strict_names). |
+//!
+//! ## `distribute::call`
+//! | message | level | fields | notes |
+//! |---|---|---|---|
+//! | `call rejected` | warn (limited) | `caller`, `method`, `status` | The method is unknown, or the node is overloaded. The level is debug if the node is shutting down, or if the absent method belongs to the library. |
+//! | `cast failed` | warn (limited) | `caller`, `method`, `status` | |
+//! | `undecodable request` | warn (limited) | `caller`, `method`, `reason` | The caller gets `BadRequest`, `TypeMismatch` or `Incompatible`. |
+//! | `cannot encode response` | warn (limited) | `caller`, `reason` | The caller gets `UnencodableResponse`. If your own `Serialize` has failed, only the caller gets the text of its error. |
+//! | `handler panicked` | warn | the fields of the span `call` | |
+//!
+//! ## `distribute::actor`
+//! | message | level | fields | notes |
+//! |---|---|---|---|
+//! | `actor panicked` | warn | `actor` | |
+//! | `timer has not changed its time` | warn | `actor`, `timer` | The timer runs again later. |
+//! | `actor restarting` | warn | `actor`, `delay` | The actor restarts after `delay`. |
+//! | `actor stops too slowly; its siblings no longer wait` | warn | `actor` | |
+//! | `unread messages discarded` | info at a restart, warn at a shutdown | `actor`, `messages` | |
+//! | `actor stopped` | debug if it stopped by itself or on request, else warn | `actor`, `exit` | |
+//! | `supervisor reached restart limit` | warn | `supervisor` | |
+//! | `actor cancelled at stop timeout` | warn | `actor` | |
+//!
+//! ## `distribute::trust`
+//! | message | level | fields | notes |
+//! |---|---|---|---|
+//! | `guest refused` | warn (limited) | `guest`, `cause`, `reason` | |
+//! | `guest is connected to two gates; its credential may be copied` | warn | `guest` | |
+//! | `cannot read revocations; the gate keeps its last list` | error | `error` | |
+//! | `trust changed` | info | `node`, `change` | |
+//! | `certificate expires soon` | warn | `hours_left`, `minutes_left` | It is logged when 25 %, 10 % and 5 % of the lifetime are left, but at most 14, 3 and 1 days before the end. |
+//! | `peer certificate rejected` | debug | `reason` | |
+//! | `revocation list of an unknown authority` | warn | `place`, `hint` | |
+//! | `revocation list has no effect without certificates` | warn | | |
+//! | `text around the cookie is ignored` | warn | `place`, `hint` | Version 0.1.0 reads another secret from the same text. |
+//! | `passphrase may contain unintended text` | warn | `place`, `part` | The passphrase has quotes, the name of a variable, or invisible characters. |
+//! | `certificate expired` | error | | |
+//!
+//! ## `distribute::identity::cookie`
+//! | message | level | fields | notes |
+//! |---|---|---|---|
+//! | `weak cookie; anyone who reaches a node can guess it and join` | warn | | |
+//! | `cookie file is accessible to other users` | warn | `path`, `mode` | |
+//!
+//! ## `distribute::identity::pem`
+//! | message | level | fields | notes |
+//! |---|---|---|---|
+//! | `private key is accessible to other users` | warn | `path`, `mode` | |
+//!
+//! ## `distribute::transport::tls`
+//! | message | level | fields | notes |
+//! |---|---|---|---|
+//! | `certificate names are not checked; any certificate works for any node name` | warn | | |
+//!
+//! ## `distribute::api::discovery`
+//! | message | level | fields | notes |
+//! |---|---|---|---|
+//! | `discovery failed`, `discovery timed out`, `discovery panicked` | warn | `error`, except after a timeout | |
+//!
+//! # Spans
+//! | target | span | level | fields | what it covers |
+//! |---|---|---|---|---|
+//! | `distribute::node` | `node` | info | `node` | the main task of the node |
+//! | `distribute::connection` | `connection` | debug | `connection`, `role`, and `peer` or `address` | the handshake and the tasks of a connection |
+//! | `distribute::registry` | `register` | debug | `scope`, `name`, `mailbox`, `outcome` | the registration of a name |
+//! | `distribute::call` | `call` | info | `method`, `caller`, `trace_id`, `outcome`, and the `key` of an entity | a handler |
+//!
+//! The events of a handler are in the span of its call, and therefore have its [`TraceId`]. If the handler spawns a
+//! task, use `tracing::Instrument::in_current_span` to keep the task in that span. Messages have no span, unless the
+//! feature `opentelemetry` is enabled and a message to an actor belongs to a trace.
+//!
+//! The span of a call costs about as much as one log line. The filter `distribute::call=warn` disables it.
 
 #[cfg(feature = "opentelemetry")]
 pub(crate) mod otel;
@@ -70,7 +268,8 @@ pub(crate) const TARGET: &str = "distribute::call";
 /// TraceFlags::new(trace.flags()), true, TraceState::NONE)`.
 ///
 /// The library opens a `tracing` span named `call` around each handler. With the Cargo feature `opentelemetry`, it makes
-/// these conversions itself, and adds a span for the call to the current span of the caller.
+/// these conversions itself, and adds a span for the call to the current span of the caller: see
+/// [OpenTelemetry](crate::trace#opentelemetry).
 ///
 /// [trace context]: https://www.w3.org/TR/trace-context/#traceparent-header
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
