@@ -74,6 +74,18 @@ use crate::wire::directory::Text;
 /// Nodes with different versions of this library understand each other. A newer node may send more fields, which an
 /// older one ignores. A call of a method that a node does not have fails with
 /// [`CallError::NoSuchMethod`], also if its inspection is off.
+///
+/// # Visible data
+/// Every holder of the cookie can use this service. It shows the names, types and metadata that all members receive
+/// anyway. It also shows the types and queue lengths of mailboxes, the addresses of peers, the types of methods, the
+/// keys of entities, and errors.
+///
+/// It never shows secrets or the bodies of messages in mailboxes. Other data is visible only if you enable it: the
+/// state of entities with `show_state`, the keys and values of a feed with `show_values`, and the dead letters of a
+/// queue with `manage_dead_letters`.
+///
+/// A member [forwards](Self::forward) queries to other members on request, because a tool cannot dial outbound-only
+/// nodes. An allow list therefore excludes a tool only if all members have that list.
 #[distribute_macros::service(name = "distribute.inspection", crate = crate)]
 pub trait Inspection {
     /// Returns the version, the clock, the health and the limits of the node.

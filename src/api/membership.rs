@@ -54,6 +54,69 @@ const LEAVE_TIMEOUT: Duration = Duration::from_secs(1);
 /// ```
 ///
 /// After the node has [left](Self::leave) or is shut down, the list of members is empty.
+///
+/// # Detection of killed processes
+/// A member that stops responding is suspected first, and is declared dead at the end of the suspicion. In a small
+/// cluster with the default settings, that is about 6 s after the failure.
+///
+/// A killed process is usually detected sooner, because its host responds to a datagram for a closed port with the ICMP
+/// message "port unreachable". Nodes on Linux receive these reports for their own packets. The members then probe the
+/// node, and declare it dead if it does not respond within
+/// [`probe_timeout`](crate::config::MembershipConfig::probe_timeout). Its monitors fire and its names are free less
+/// than a second after the kill, or after about 4 s with [`Config::wan`](crate::Config::wan).
+///
+/// To get such reports in an idle cluster too, each node checks the port of one other member four times per probe
+/// interval. By default, this costs 132 bytes per second with IPv4, in a cluster of any size.
+///
+/// In these cases there is no report, so the node is dead only at the end of the suspicion:
+/// - The machine or the network has failed, or the address has disappeared with its container.
+/// - A firewall drops the ICMP messages, or the host quotes nothing of the UDP payload in them. Linux quotes enough.
+/// - The node is outbound-only, or has joined so recently that the members are still connecting to it.
+/// - The members that send packets to the node do not run on Linux.
+///
+/// By default, Linux sends a burst of six reports to each host, and then one per second, except on loopback. That is
+/// enough for one killed node. If several nodes on one host are killed within six seconds, the packets to one of them
+/// can use up the reports for the others. Their detection then takes longer, at worst until the end of the suspicion.
+/// To prevent this, run `sysctl net.ipv4.icmp_ratelimit=0 net.ipv6.icmp.ratelimit=0` on such hosts.
+///
+/// A firewall that rejects all packets to a running node makes it look like a killed process, by default after 500 ms.
+/// Let the firewall drop packets instead, for example while it reloads its rules.
+///
+/// # Clients that vanish
+/// A client or an outbound-only node may end without a shutdown. It then remains a member until it is declared dead.
+/// Such members hardly delay the detection of a failed server, because the servers also probe each other while one of
+/// these members is suspected. With the default settings, a frozen server is declared dead within 10 s even while five
+/// clients vanish per second.
+///
+/// # Large clusters
+/// A cluster is *large* if more than 32 of its members can be dialled. This needs no setting. In a small cluster, each
+/// node probes all members and stays connected to them. In a large one, it does so only with up to 16 *neighbours*, and
+/// with the outbound-only members whose relay it is. The idle traffic and the number of connections of most nodes
+/// therefore stay the same at any size.
+///
+/// A program can notice these differences in a large cluster:
+/// - Connections to other members open on demand, and close after
+///   [`Config::idle_timeout`](crate::Config::idle_timeout). [`Node::sessions`](crate::Node::sessions) therefore lists
+///   only a few members.
+/// - A change of a name or group travels from neighbour to neighbour, instead of directly to each member. The members
+///   of a [scope](crate::node::NodeBuilder::scope) may not be neighbours, so some of them keep one more connection
+///   within the scope.
+/// - [`Register::everywhere`](crate::registry::Register::everywhere) still connects to all members, and a broadcast
+///   connects to all nodes of its group.
+/// - A node that leaves waits for up to 0.8 s, until several members that stay have confirmed its departure. Many nodes
+///   can therefore shut down together without being declared dead.
+///
+/// ## Registrations in a large cluster
+/// The members that decide on the registration of a name are its *arbiters*. In a small cluster, the members of a scope
+/// share this work. If more than 32 of them are not clients, only five are arbiters, until 24 or fewer remain. A node
+/// that joins a large cluster does not become an arbiter. If an arbiter ends, another member takes its place within
+/// seconds, and registrations continue meanwhile.
+///
+/// Registrations are slower in two cases:
+/// - If two arbiters end within [`grant_timeout`](crate::config::RegistryConfig::grant_timeout), some registrations
+///   wait for up to that time, while the remaining arbiters ask each member for its names.
+/// - The first registration in a new scope waits until one of its members has become an arbiter. With 1,000 members,
+///   this takes up to 7 s.
 #[derive(Clone, Debug)]
 #[doc(alias = "memberlist")]
 #[doc(alias = "serf")]

@@ -133,6 +133,23 @@ use crate::wire::{Capability, DecodeFailure};
 ///
 /// The last one has the form that Prometheus's `histogram_quantile` reads. Its label `le` doubles from 16 µs to 16.8 s,
 /// and ends with `+Inf`. It appears after the first call of the method.
+///
+/// # What to watch
+/// Start with [`Node::health`](crate::Node::health), which lists the problems that the node has found itself. These
+/// figures point to further ones:
+/// - If `distribute_member_false_positives_total` grows, members lack CPU time, or the network loses packets.
+/// - If `distribute_peers_blocked` stays above 0, a mailbox is not being read, or a path is too slow.
+/// - If `distribute_calls_overloaded_total` grows, more handlers run than
+///   [`max_handlers`](crate::Config::max_handlers), [`rpc.max_streams`](crate::config::RpcConfig::max_streams) or their
+///   limits per peer allow, or their requests need too much memory.
+/// - If `distribute_duplicate_nodes_rejected_total` grows, two processes use the same node name.
+/// - If [`ConnectionStats::packets_lost`] grows, or a transfer uses only a small part of its path, the socket buffer
+///   may be too small, the path may lose or reorder packets, or a window was lowered.
+///   [`Config::wan`](crate::Config::wan) describes long and lossy paths.
+/// - If [`RelayStats::bytes_dropped`] grows, members send more through this node than
+///   [`RelayConfig`](crate::config::RelayConfig) allows, or than the receiver can take.
+/// - If [`RelayStats::punches_failed`] grows and calls to a node are slow, no direct connection to it is possible.
+///   [`PeerStats::route`] has the reason.
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
 pub struct NodeStats {

@@ -94,6 +94,10 @@ pub enum HealthIssue {
     /// the issue, and the next check follows 10 minutes later. Outbound-only nodes do not take part, nor do nodes before
     /// version 0.1.2. The check does not detect a closed port if the name has the IP address from which this node sends,
     /// as behind a firewall.
+    ///
+    /// To find such a port, run `distribute doctor` on another host. A node with this issue can still join its cluster
+    /// and become ready, because it dials its seeds itself. About a minute after it has joined, it logs the warning
+    /// `node not reachable under its name`.
     #[non_exhaustive]
     Unreachable {
         /// The member that tried last.
