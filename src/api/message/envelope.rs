@@ -64,7 +64,7 @@ impl Envelope {
         Self::encode_as(message, Schema::clone)
     }
 
-    /// Like [`with_shape`](Self::with_shape), but readers do not guess if the node has
+    /// Like [`with_shape`](Self::with_shape), but readers make no [guesses](Message#guesses) if the node has
     /// [`strict_names`](crate::node::NodeBuilder::strict_names).
     ///
     /// # Errors

@@ -138,14 +138,16 @@ impl Shapes {
     /// compatible edits, so [`write`](Self::write) it again with each release, or keep one file for each release that
     /// may still run.
     ///
-    /// Guesses, and parts that the check cannot see into, are printed to standard error.
+    /// The check prints [guesses](Message#guesses), [holes](Message#how-a-node-finds-a-shape) and the parts that it
+    /// cannot see into to standard error. With [`strict`](Self::strict), guesses and holes are errors.
     ///
     /// A renamed method of an actor counts as incompatible, because it cannot be distinguished from a replaced one. The
     /// check does not see:
     /// - validation by a type, as when a `String` becomes a `Uuid` or a list an `Option`;
     /// - the types of the [`ReplyTo`](crate::ReplyTo)s and [`Address`](crate::Address)es in a message, unless you add
     ///   them with [`message`](Self::message);
-    /// - edits within a type that has `flatten`, `tag` or `untagged`;
+    /// - edits within a type that has `flatten`, `tag` or `untagged`, or within one that accepts any value, such as
+    ///   `serde_json::Value` or `rust_decimal::Decimal`;
     /// - that a type is used in an [`Envelope`](crate::message::Envelope) without a shape, where it is read by position;
     /// - whether a type without a shape can read an older version.
     ///
@@ -167,6 +169,9 @@ impl Shapes {
 
     /// Writes the shapes to a file in UTF-8, and creates its directory. Of an existing file, only the shapes of
     /// [stored](Self::stored) types remain. When no store has values with such a shape any more, delete its lines.
+    ///
+    /// Call this after each release, for example from a test with `#[ignore]`. Do not delete the file to start again,
+    /// because [`check`](Self::check) needs the earlier shapes to test that this build can read all stored values.
     ///
     /// # Errors
     /// [`ShapesError::Io`] if the file cannot be written. [`ShapesError::Invalid`] if there are stored types and the existing

@@ -26,7 +26,7 @@ thread_local! {
     static HAS_SHAPES: Cell<bool> = const { Cell::new(false) };
 }
 
-/// A row of the exceptions in `docs/reference/types.md`.
+/// An entry of the section "Differences from serde_json" in the documentation of `Message`.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Exception {
     CompactForm,
@@ -117,7 +117,7 @@ fn random_json(templates: &str, random: &mut Rng) -> String {
     json.replace('\'', "\"")
 }
 
-/// Returns whether the guide lists a difference from serde_json.
+/// Returns whether the documentation of `Message` lists a difference from serde_json.
 fn is_exception(writer: &Case, reader: &Case, is_named: bool, expected: &Outcome, read: &Outcome) -> bool {
     let count = |exception| [writer, reader].iter().filter(|case| case.exception == Some(exception)).count();
     let are_maps = [writer, reader].iter().all(|case| case.name.contains("<uuid::Uuid,"));

@@ -56,8 +56,8 @@ fn random_member(random: &mut Rng, depth: u32) -> Named {
     Named { id, name: format!("m{id}"), ty: random_type(random, depth) }
 }
 
-/// Changes a type at any depth. Safe edits keep all values readable. The edits leave out the cases that the guide lists
-/// as misread.
+/// Changes a type at any depth. Safe edits keep all values readable. The edits leave out the cases that the
+/// documentation of `Message` lists as misread.
 fn edit(ty: &mut Type, random: &mut Rng, is_safe: bool) {
     let is_struct = matches!(ty, Type::Struct(_));
     match ty {
