@@ -1,8 +1,11 @@
 //! The errors of this crate.
 //!
-//! The method `effect` of each error returns whether the failed operation took effect, and `is_permanent` returns
-//! whether a retry would fail for the same reason. Error messages do not include their cause: print the chain of
-//! [`source`](std::error::Error::source) to see it.
+//! Each operation returns an error type of this module. Its method `effect` returns whether the failed operation took
+//! [effect](crate::Effect), and `is_permanent` returns whether a retry would fail for the same reason. The errors of
+//! operations convert to [`Error`](crate::Error), so that you can use `?` for all of them in one function.
+//!
+//! The text of an error, such as `request was not sent`, does not include its [`source`](std::error::Error::source). To
+//! see all causes, print the error with `{:?}`, or convert it to an `anyhow::Error` and print that with `{:#}`.
 
 #[macro_use]
 pub(crate) mod effect;

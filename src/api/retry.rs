@@ -14,6 +14,12 @@ use crate::error::{Effect, Retryable};
 /// Other errors are returned at once. An operation that consists of a single call or send is therefore executed at most
 /// once. If an attempt consists of two calls, a failure of the second one repeats both.
 ///
+/// Pass a policy to [`Call::retry`](crate::rpc::Call::retry) to repeat a call to a service. Such retries count towards
+/// the [budget](crate::rpc::Destination#budget) of the node, and they also repeat an
+/// [idempotent](crate::rpc::Call::idempotent) call whose effect is unknown. Use [`run`](Self::run) for any other
+/// operation, such as a call to an actor or a mailbox. It has no budget. Without a policy, the library only repeats a
+/// call to a group on another member, and a call to an entity on its next host.
+///
 /// A send that fails with [`SendError::SessionEnded`](crate::error::SendError::SessionEnded) is also retried. This
 /// hides that *earlier* messages may be lost, so do not retry sends if you need to know.
 ///

@@ -18,6 +18,29 @@ use crate::id::{MailboxId, NodeId, NodeName};
 /// assert_eq!(CallError::Overloaded.effect(), Effect::NotDone);
 /// assert_eq!(CallError::Panicked.effect(), Effect::Unknown);
 /// ```
+///
+/// # Returning the error of a call
+/// `CallError` implements serde's traits, so a method can return it inside an error of your own. Its text and its
+/// effect arrive at the caller. Variants with a cause, such as `NotSent`, arrive as [`Forwarded`](Self::Forwarded). The
+/// effect is still that of the inner call, so it says nothing about other work that your method has done.
+///
+/// ```
+/// use distribute::error::CallError;
+/// use serde::{Deserialize, Serialize};
+///
+/// #[derive(Debug, Serialize, Deserialize, thiserror::Error)]
+/// enum OrderError {
+///     #[error("sold out")]
+///     SoldOut,
+///     #[error("cannot charge the account")]
+///     Payment(#[from] CallError),
+/// }
+///
+/// #[distribute::service]
+/// trait Orders {
+///     async fn place(&self, item: String) -> Result<u64, OrderError>;
+/// }
+/// ```
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum CallError {
@@ -50,9 +73,13 @@ pub enum CallError {
     StreamMismatch(String),
     /// The callee could not decode the request. Effect: `NotDone`.
     ///
-    /// The callee logs the reason in the event `undecodable request`, or `undecodable message` for a mailbox.
-    /// `distribute events` also shows them. Usually the value exceeds a limit of [`CodecError`], or the two nodes define a
-    /// type without a [shape](crate::Message#changes-between-builds) differently.
+    /// The callee does not send the reason, but logs it in the event `undecodable request`, with the caller, the method
+    /// and both types. For a mailbox, the event is `undecodable message`. The command `distribute events` also shows
+    /// them.
+    ///
+    /// Usually the code of the type has rejected the value, as `try_from` and `untagged` can. The value may also exceed
+    /// a [limit](crate::Message#limits), or the two nodes may have different definitions of a type [without a
+    /// shape](crate::Message#values-without-a-shape).
     #[error(
         "callee could not decode the request; its log event `undecodable request` or `undecodable message` has the reason"
     )]
@@ -85,7 +112,8 @@ pub enum CallError {
     /// handler may have done a part of its work. Effect: `Unknown`.
     #[error("call was cancelled before its response")]
     Cancelled,
-    /// The response cannot be decoded, for example because it has another type. Effect: `Done`.
+    /// The response cannot be decoded, for example because it has another type. The source of the error has the
+    /// details, such as the path of the field. Effect: `Done`.
     #[error("cannot decode the response to {method:?}")]
     BadResponse {
         /// Name of the method, or tag of the message for a call to a mailbox.
@@ -94,6 +122,8 @@ pub enum CallError {
         source: CodecError,
     },
     /// The response is too large, or the handler of a stream returned after such a response. Effect: `Done`.
+    ///
+    /// The limit is the [`max_message_size`](crate::Config::max_message_size) of both nodes.
     #[error("response is too large")]
     ResponseTooLarge,
     /// The receiver of a call to a mailbox dropped the [`ReplyTo`](crate::ReplyTo) without a reply. Effect: `Unknown`.
@@ -101,6 +131,11 @@ pub enum CallError {
     NoReply,
     /// The caller and the callee define a type differently, so that the callee cannot read this request, or the caller
     /// could not read the response. Effect: `NotDone`.
+    ///
+    /// A service checks the type of the response before it runs the handler, and rejects the call if the caller could
+    /// read none of its responses apart from `Err`. If the response only has another tag or version, it rejects only
+    /// calls to a group, which can go on to another member. All other unreadable responses, and all unreadable replies
+    /// of actors, fail with [`BadResponse`](Self::BadResponse) after the handler has run.
     #[error("caller and callee of {method:?} have incompatible types: {reason}")]
     #[non_exhaustive]
     Incompatible {

@@ -8,9 +8,10 @@
 pub enum Effect {
     /// The operation did not take effect, and will not.
     NotDone,
-    /// The operation may have taken effect, or may still do so.
+    /// The operation may have taken effect, or may still do so, for example because no response has arrived. Repeat it
+    /// only if a second execution does no harm.
     Unknown,
-    /// The operation took effect.
+    /// The operation took effect, but a later step failed, such as decoding the response. Do not repeat it.
     Done,
 }
 

@@ -48,6 +48,9 @@ pub enum SendError {
         found: String,
     },
     /// The message, or the metadata of a member, is larger than the limit of this node or of the peer.
+    ///
+    /// For a message or a request, the limit is [`Config::max_message_size`](crate::Config::max_message_size). Send
+    /// larger data as several messages or as a [stream](crate::rpc::ByteWriter), or raise the limit on both nodes.
     #[error("payload has {size} bytes, at most {max} are allowed")]
     TooLarge {
         /// Size of the encoded message, in bytes.

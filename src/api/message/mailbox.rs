@@ -59,6 +59,13 @@ impl<M: Message> Message for Address<M> {
 /// [`Mailbox::undecodable`] and logged. If such a message is a call, the call fails. The mailbox and the connection
 /// stay open.
 ///
+/// By default, a mailbox takes 1,024 unread messages or 16 MiB from each node: see
+/// [`Config::mailbox_capacity`](crate::Config::mailbox_capacity) and
+/// [`mailbox_capacity_bytes`](crate::config::FlowControlConfig::mailbox_capacity_bytes). On a long or fast network
+/// path, a node may send more than that, because its [window](crate::config::FlowControlConfig::max_window) grows while
+/// the reader keeps up. A full mailbox does not delay the messages to other mailboxes. If unread messages use up the
+/// [memory](crate::Config::memory_budget) of the node, only the mailboxes that are being read get more.
+///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
 /// # async fn main() -> Result<(), distribute::Error> {
@@ -490,6 +497,12 @@ impl<M: Message> Address<M> {
     /// Without a session, the node is dialled, for at most the connect timeout. There is no timeout for the wait for
     /// room.
     ///
+    /// # Order
+    /// Messages from one node to one mailbox arrive in the order in which they were sent, and at most once. Sends,
+    /// [calls](Self::call) and [broadcasts](crate::groups::Groups::broadcast) share this order. A message takes its
+    /// place in the order when its future is first polled, even if there is no connection yet. Messages to different
+    /// mailboxes may arrive in any order.
+    ///
     /// # Deadlocks
     /// A full mailbox has room again when another task reads it. If the handler of an actor sends to the full mailbox
     /// of its own actor, it gets [`SendError::Deadlock`]. Other deadlocks are not detected: a task that sends to a full
@@ -497,7 +510,11 @@ impl<M: Message> Address<M> {
     /// [`try_send`](Self::try_send) or a timeout, or send from a separate task.
     ///
     /// # Errors
-    /// [`SendError`] if the message was not sent.
+    /// [`SendError`] if the message was not sent. In particular:
+    /// - [`SendError::SessionEnded`] if earlier messages of this address may have been lost. The next send works again.
+    /// - [`SendError::TooLarge`] if the encoded message exceeds the
+    ///   [`max_message_size`](crate::Config::max_message_size) of either node. The limit does not apply to a message
+    ///   that is moved within one node.
     ///
     /// # Cancel safety
     /// If the future is dropped, the message was either not sent or already accepted.
@@ -521,15 +538,24 @@ impl<M: Message> Address<M> {
 
     /// Sends a message without waiting.
     ///
-    /// A message to another node is also accepted without credit or buffer space, and then waits on this node. The
-    /// result is [`SendError::Full`] in these cases:
-    /// - The message cannot leave at once, and the other node has reported that the mailbox does not keep up.
-    /// - Too many messages wait. The messages to one peer may take twice
-    ///   [`send_buffer_size`](crate::config::FlowControlConfig::send_buffer_size), of which one mailbox gets a third, and
-    ///   a message of any size at most a quarter. While this node has memory, as many may wait as their mailbox takes.
+    /// If a message to another node cannot leave at once, it is still accepted and waits on this node, so that a short
+    /// burst does not fail. The result is [`SendError::Full`] in these cases:
+    /// - The message cannot leave at once, and the other node has reported that the mailbox is full and that its reader
+    ///   does not keep up.
+    /// - Too many messages [wait on this node](Self#memory-of-waiting-messages).
     /// - The message cannot leave at once, and the other node has a version before 0.1.2. A later attempt may succeed.
     ///
     /// Without a session, this function starts to connect and returns [`SendError::NotConnected`].
+    ///
+    /// # Memory of waiting messages
+    /// The waiting messages to one peer, including broadcasts, can always take twice the
+    /// [`send_buffer_size`](crate::config::FlowControlConfig::send_buffer_size), which makes 2 MiB by default. One
+    /// mailbox gets about 33% of that, so that a mailbox that is not read leaves room for the others. A large message
+    /// counts as at most 25%.
+    ///
+    /// In a burst, as many messages can wait as their mailbox takes, up to a further 64 MiB for each peer. This memory
+    /// comes from a [budget](crate::Config::memory_budget) that all peers share, so it may not be available. It is not
+    /// used if you have set `send_buffer_size` below its default.
     ///
     /// # Errors
     /// [`TrySendError`] if the message was not sent. It contains the message.
