@@ -131,9 +131,33 @@ impl fmt::Debug for ByteReader {
 /// **The stream is complete only after `shutdown`.** Without it, the other side gets an error, so a copy that
 /// fails halfway never looks complete.
 ///
-/// While the requests of a call are open, the handler's `shutdown` ends only its responses, as with a TCP socket. The
-/// handler then continues even if the caller drops them, and the caller does not learn of a later failure. In all other
-/// cases, and with a caller before version 0.1.2, the responses end when the handler returns.
+/// # Closing one direction
+/// While the requests of a call are open, the handler's `shutdown` ends only its responses, as with a TCP socket.
+/// Either side can therefore close first, which a proxy needs:
+///
+/// ```
+/// use distribute::Bytes;
+/// use distribute::rpc::{RequestStream, StreamSender};
+/// use tokio::io::{copy_bidirectional, join};
+/// use tokio::net::TcpStream;
+///
+/// async fn forward(requests: RequestStream<Bytes>, responses: StreamSender<Bytes>) {
+///     let mut backend = match TcpStream::connect("127.0.0.1:5432").await {
+///         Ok(backend) => backend,
+///         Err(error) => return responses.abort(error),
+///     };
+///     let mut caller = join(requests.into_reader(), responses.into_writer());
+///     if let Err(error) = copy_bidirectional(&mut caller, &mut backend).await {
+///         eprintln!("connection broke off: {error}");
+///     }
+/// }
+/// ```
+///
+/// After the responses have ended in this way, the caller may drop them, and the handler continues. The caller does not
+/// learn whether the handler fails later. A shutdown of the caller's node waits for that handler, for up to
+/// [`Config::shutdown_timeout`](crate::Config::shutdown_timeout).
+///
+/// In all other cases, and with a caller before version 0.1.2, the responses end when the handler returns.
 ///
 /// # Errors
 /// [`io::ErrorKind::BrokenPipe`] if the other side reads no more, or the call has ended. Then the response of the call

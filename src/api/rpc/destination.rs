@@ -15,31 +15,64 @@ use crate::names::{Group, Name};
 /// | [`Group<()>`](Group) | one node of the group |
 ///
 /// # Groups
-/// A call to a group goes to the less loaded of two random nodes. The load is the number of this node's calls and
-/// streams that the node has not finished. If one node responds more than twice as slowly, or has stopped to respond,
-/// it gets fewer calls. A node that returns more `Err` responses than the other gets half of its share.
-/// A caller with a [zone](crate::node::NodeBuilder::zone) prefers the nodes in it.
+/// Each caller balances its own calls. It compares two random members of the group, and calls the one on which fewer of
+/// its calls and streams are unfinished. A member also gets fewer calls if it responds much more slowly than the other
+/// one, has stopped responding, or returns clearly more `Err` responses. A new member receives calls at once. For very
+/// fast methods, the caller may send a few calls in a row to one member, so that they share packets.
 ///
-/// These nodes are called only if there are no others:
-/// - suspected nodes
-/// - nodes whose path is stalled: they have acknowledged nothing for 75 ms plus three round trips
-/// - for one method, nodes on which it failed, for example with several panics, or with no response in its usual
-///   time before the caller stopped waiting. This lasts 125 ms, and grows up to 30 s while single calls keep failing.
+/// If this node knows no member of the group, the call fails at once with
+/// [`NotSent`](crate::error::CallError::NotSent), whose source is [`NotFound`](crate::error::SendError::NotFound).
+/// [`Node::ready`](crate::Node::ready) waits for the groups of the cluster, but not for a server to join one. A caller
+/// that may start before its servers should therefore use [`Call::retry`](crate::rpc::Call::retry).
 ///
-/// If the dial of a node takes more than 250 ms, or 150 ms for an idempotent call, the call also tries another one. The
-/// first connection gets the request.
+/// ## Members that fail
+/// A server that was killed stays in its groups until the cluster detects the failure. The caller therefore avoids the
+/// following members, and calls them only if there are no others:
+/// - Members that are suspected of having failed.
+/// - Members whose network path has stalled, which means that they no longer acknowledge packets.
+/// - Members whose direct path has failed, so that a relay carries their calls.
+/// - Members on which this method has failed, for example because it panicked several times, has other types there, or
+///   did not respond in its usual time before the caller stopped waiting. Their other methods are still called.
 ///
-/// If a node does not execute the call, because it is overloaded, is stopping, or has no such method with these types,
-/// the call is repeated on another node within the timeout. A response of another type shows only after the handler has
-/// run, so that call fails. An [`idempotent`](crate::rpc::Call::idempotent) call is
-/// repeated in more cases.
+/// The caller still sends a failed member an occasional call, to notice when it has recovered. The first pause is a
+/// fraction of a second, and the pauses grow while these calls fail.
+///
+/// ## Failover
+/// If a member does not execute the call, the call goes to another member within the same timeout. This happens if the
+/// member cannot be reached, is overloaded or is shutting down, or if it has no such method with [compatible
+/// types](crate::error::CallError::Incompatible). If connecting to a member is slow, the caller also dials another one,
+/// and sends the request over the first connection that is ready.
+///
+/// If the response is lost, the member may have executed the call. The call then fails with the effect
+/// [`Unknown`](crate::Effect::Unknown), unless it is [`idempotent`](crate::rpc::Call::idempotent).
+///
+/// ## Zones
+/// A caller with a [zone](crate::node::NodeBuilder::zone) sends its calls, casts and streams to the members in that
+/// zone. This also applies to groups of mailboxes and actors. It uses the members of all zones in these cases:
+/// - Its zone has no member that works.
+/// - The local member returns clearly more errors than a member elsewhere, or is much slower. A small difference in
+///   speed is enough if calls also queue up on the local member.
+/// - The local member has recently needed a large part of the timeout for this method.
+/// - The local member has more unfinished calls or streams than it can complete soon. Many long streams therefore
+///   spread over all zones.
+/// - The call is a cast, and the local member has reported that casts pile up.
+///
+/// A few percent of the calls may leave a healthy zone, because the caller measures the other members with them. When
+/// you introduce zones, update the servers first. Otherwise the callers with a zone prefer the few servers that already
+/// have it.
 ///
 /// # Budget
-/// Retries, including failovers and hedged attempts, must not multiply an overload.
-/// Those of one node therefore share a budget of 20 tokens. Half of it is reserved
-/// for calls whose callee is dead or stalled. A retry that fails too costs a token, and one that succeeds earns
-/// one. The budget also gains two tokens per second, and one for ten other responses. Without a token, the call fails
-/// with its last error. A request that was not sent, or that a stopping node rejected, is repeated without a token.
+/// A node limits how often it repeats calls, so that retries cannot make an overload worse. All its retries, failovers
+/// and hedged attempts share one budget. (A hedged attempt is a second attempt of an idempotent call whose first one is
+/// slow.)
+///
+/// A repeated attempt that fails too uses up some of the budget, whereas responses and the passing of time refill it.
+/// Any number of calls can therefore move from a dead member to a working one, but retries stop when they do not help.
+/// A part of the budget is reserved for calls whose callee is dead or stalled, so that one overloaded service cannot
+/// prevent the failover of another.
+///
+/// When the budget is used up, a call skips its further attempts, and fails with its last error. A request that was
+/// never sent, or that the callee rejected for another reason than overload, is repeated without the budget.
 pub trait Destination: IntoRoute {}
 
 /// Seals [`Destination`].

@@ -67,6 +67,11 @@ impl<M: Message> Address<M> {
 /// The call ends with a reply, at its deadline, or when the mailbox or the session with its node ends. The message is
 /// ordered with the other messages from this node to the mailbox. The reply has no order with messages.
 ///
+/// Unlike the handler of a service, the receiver is not cancelled when the caller stops waiting, and its own calls do
+/// not inherit the deadline. An actor therefore runs a call that was cancelled while it was queued. It can
+/// [skip](crate::Actor::SKIPS_LATE_CALLS) a call whose deadline has passed. To repeat a call that had no effect, use
+/// [`Retry::run`](crate::Retry::run).
+///
 /// # Errors
 /// [`CallError`] if the call fails or its deadline passes.
 ///

@@ -145,6 +145,18 @@ builder! {
 ///
 /// **End them with [`finish`](Self::finish).** If the sender is dropped without it, the call is cancelled, and its
 /// response is [`CallError::StreamInterrupted`]. So the handler never takes a part of the requests for all of them.
+///
+/// The sender is also a [`Sink`], so a stream can be forwarded into it:
+///
+/// ```
+/// use distribute::error::SendError;
+/// use distribute::rpc::RequestSender;
+/// use futures_util::{Stream, StreamExt};
+///
+/// async fn upload(lines: impl Stream<Item = String>, requests: RequestSender<String>) -> Result<(), SendError> {
+///     lines.map(Ok).forward(requests).await // also finishes the requests
+/// }
+/// ```
 #[must_use = "dropping the sender cancels the call"]
 pub struct RequestSender<I> {
     pub(in crate::api::rpc) raw: Box<RawRequestSender>,
@@ -283,7 +295,8 @@ impl<I> RequestSender<I> {
     }
 }
 
-/// Buffers one request. Closing flushes and [finishes](RequestSender::finish). Before a flush, `finish` fails with `Full`.
+/// The sink buffers one request. Closing it flushes, and then [finishes](RequestSender::finish) the requests. If you
+/// call `finish` yourself while a request is still buffered, it fails with [`SendError::Full`].
 impl<I> Sink<I> for RequestSender<I> {
     type Error = SendError;
 

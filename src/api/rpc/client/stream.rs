@@ -31,6 +31,8 @@ use crate::util::sync::lock;
 /// Returns when the request is accepted, before the handler starts. If a member of a group then rejects the call, the
 /// first read of the stream repeats it on another member.
 ///
+/// The call stays with the member that starts its handler, unless it is [`idempotent`](Self::idempotent).
+///
 /// # Errors
 /// [`CallError`] if the request was not sent.
 ///
@@ -171,6 +173,22 @@ impl<Q: Send + 'static, R: Send + 'static> StreamingCall<Q, R> {
 /// [ended only its responses](crate::rpc::ByteWriter).
 ///
 /// See [`Node::handle_stream`](crate::Node::handle_stream) for an example.
+///
+/// All transfers to one node share the network path, and small calls and messages go ahead of them.
+///
+/// # Streams that break off
+/// The last value of the stream tells why it is incomplete:
+/// - [`CallError::StreamInterrupted`] if the handler has called [`abort`](crate::rpc::StreamSender::abort), or has
+///   returned without the `shutdown` of its [writer](crate::rpc::ByteWriter).
+/// - The same error if the caller has dropped its [`RequestSender`](crate::rpc::RequestSender) without `finish`, or its
+///   writer without `shutdown`. The handler is dropped then.
+/// - The same error if the handler could not decode a streamed request. The handler gets the cause from
+///   [`RequestStream::next`](crate::rpc::RequestStream::next).
+/// - [`CallError::ResponseTooLarge`] or [`CallError::UnencodableResponse`] if the handler has returned after a response
+///   that could not be sent. The handler gets the cause from [`StreamSender::send`](crate::rpc::StreamSender::send).
+/// - [`CallError::Panicked`] if the handler has panicked.
+/// - [`CallError::Timeout`] if a timeout has passed, and [`CallError::Disconnected`] if the session has ended. The
+///   handler is dropped in both cases.
 pub struct ResponseStream<R> {
     state: State<R>,
     coder: Coder<R>,

@@ -76,11 +76,11 @@ impl Node {
     /// Calls and messages of the handler inherit its deadline and trace context; for tasks that it spawns, use
     /// [`CallContext::scope`](crate::CallContext::scope).
     ///
-    /// A handler must not block its thread; use [`tokio::task::spawn_blocking`]. It starts in the task that reads the
-    /// calls of its caller, and moves to a task of its own when it first waits. Until then, it delays other calls of
-    /// the same node, and must not wait for a response from that node with `block_on`. When two of 17 handlers of a
-    /// method take more than 100 µs, its next 64 calls start in their own tasks.
-    /// A single `yield_now` does not count as a wait.
+    /// A handler must not block its thread, so give such work to [`tokio::task::spawn_blocking`]. A handler starts in
+    /// the task that reads the calls of its caller, and moves to a task of its own when it first waits. A single
+    /// `yield_now` does not count as a wait. Until then, the handler delays other calls from the same node, and must
+    /// not wait for a response from that node with `block_on`. If the handlers of a method are often slow before their
+    /// first wait, the node starts them in tasks of their own for a while.
     ///
     /// The number of running handlers is limited by [`Config::max_handlers`](crate::Config::max_handlers), and per peer
     /// by [`RpcConfig::max_handlers_per_peer`](crate::config::RpcConfig::max_handlers_per_peer). Their requests can

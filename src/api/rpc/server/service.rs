@@ -132,6 +132,10 @@ impl Drop for Served {
 impl Node {
     /// Serves all methods of a service. Await the returned [`Serve`].
     ///
+    /// It returns as soon as the service can be called, and the node then runs the handlers concurrently in the
+    /// background. [`handle`](Self::handle) describes their limits, and when they are cancelled. The service runs until
+    /// the node shuts down or you call [`ServiceHandle::stop`].
+    ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
     /// # async fn main() -> Result<(), distribute::Error> {

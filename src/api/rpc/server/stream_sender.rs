@@ -78,6 +78,9 @@ impl Drop for CallHandle {
 ///
 /// The stream ends when its handler returns. If the sender is moved to another task and outlives the handler, it still
 /// counts as a running handler.
+///
+/// A plain `return` tells the caller that the stream is complete. A handler that stops early for a reason of its own
+/// must therefore call [`abort`](Self::abort). The sender is also a [`Sink`], so a stream can be forwarded into it.
 pub struct StreamSender<R> {
     handle: CallHandle,
     coder: Coder<R>,
@@ -147,7 +150,8 @@ impl<R> StreamSender<R> {
     }
 }
 
-/// Buffers one response. Closing only flushes, because the stream ends when the handler returns. Without a flush, it breaks off.
+/// The sink buffers one response. Closing it only flushes, because the stream ends when the handler returns. If the
+/// handler returns without a flush of a buffered response, the stream breaks off.
 impl<R> Sink<R> for StreamSender<R> {
     type Error = SendError;
 

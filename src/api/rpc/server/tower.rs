@@ -28,6 +28,8 @@ type BoxError = Box<dyn std::error::Error + Send + Sync>;
 /// Calls one method as a [`tower` service](Service), so that middleware can be added on the side of the caller. Cheap to
 /// clone.
 ///
+/// Requires the feature `tower`.
+///
 /// Each call has the timeout [`Config::call_timeout`](crate::Config::call_timeout). The service is always ready.
 ///
 /// ```
@@ -88,6 +90,8 @@ impl<Q, R> fmt::Debug for MethodClient<Q, R> {
 
 /// A received call whose handler has not started. Middleware of [`Serve::layer`] passes it to the inner service, or
 /// returns an error to reject it.
+///
+/// Requires the feature `tower`.
 pub struct ServedCall {
     handler: Arc<dyn MethodHandler>,
     request: HandlerRequest,
@@ -115,11 +119,15 @@ impl fmt::Debug for ServedCall {
 
 /// Denies a call. If middleware of [`Serve::layer`] returns this error, the caller gets
 /// [`CallError::PermissionDenied`].
+///
+/// Requires the feature `tower`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("permission denied")]
 pub struct PermissionDenied;
 
 /// Runs the handlers of a service: the innermost service of [`Serve::layer`].
+///
+/// Requires the feature `tower`.
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
 pub struct HandlerService;
@@ -147,6 +155,8 @@ impl Service<ServedCall> for HandlerService {
 impl Serve {
     /// Adds middleware around all methods of the service, for example to authorize callers or to limit the load. The
     /// layer added last is the outermost.
+    ///
+    /// Requires the feature `tower`.
     ///
     /// If the middleware returns an error before the handler starts, the call fails with
     /// [`CallError::PermissionDenied`] for the error [`PermissionDenied`], else with [`CallError::Overloaded`]. In both
