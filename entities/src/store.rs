@@ -7,7 +7,32 @@
 //! | [`RemoteStore`] | one node serves its store to the others |
 //! | [`MemoryStore`] | tests, with injected faults |
 //!
-//! Implement [`Store`] for another database, and test it with [`conformance`].
+//! Implement [`Store`] for another database, and test it with [`conformance`]. The library does not encrypt the stored
+//! state.
+//!
+//! # Backups
+//! A backup of the database contains the entities, the queues and the outboxes. For SQLite, use `SqliteStore::backup`.
+//! To move to another kind of store, use [`export`] and [`import`].
+//!
+//! Stop all hosts before you restore a backup. If one keeps running nevertheless, its saves replace only the state that
+//! it has loaded, provided that the store implements [`Store::save_checked`]. After a restore, the messages of queues
+//! that were unfinished at the time of the backup run again.
+//!
+//! # Tables
+//! The stores for SQLite and PostgreSQL create their tables when they first need them. All later versions of this crate
+//! can open these tables.
+//!
+//! | table | content | created by |
+//! |---|---|---|
+//! | `distribute_entities_states` | a row for each stored key | the first use of the store |
+//! | `distribute_entities_rows` | the hosts, and the owners of the shards | the first use of the store |
+//! | `distribute_entities_format` | the version of the format | the first use of the store |
+//! | `distribute_entities_timers` | the times of the timers | the first host of a kind with timers |
+//! | `distribute_entities_records` | the messages of queues and outboxes | the first use of a queue |
+//!
+//! A deleted key keeps a row whose `state` is `NULL`, so that the store can reject late writes to it. One of the hosts
+//! removes such rows in the background, after their [shard](crate::Hosting#ownership) has moved. A shard with many
+//! deletions moves for this purpose, at a time when none of its entities is busy.
 
 mod checked;
 mod checkpoint;

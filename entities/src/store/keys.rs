@@ -13,6 +13,8 @@ use crate::key::Key;
 /// Lists the stored keys of a kind that start with a prefix, in the order of their bytes. No entity is activated.
 ///
 /// The keys are read in pages of 1,000. A key that exists throughout appears exactly once.
+///
+/// The kind is the tag of the entity, such as `Room::TAG`. [`export`](crate::store::export) has an example.
 pub fn keys<'a>(store: &'a impl Store, kind: &'a str, prefix: &str) -> Keys<'a> {
     Keys::new(store, kind, prefix)
 }

@@ -32,6 +32,57 @@ use crate::lock;
 ///     _ => None,
 /// });
 /// ```
+///
+/// # A crash in a test
+/// Give each host its own handle of one store, with [`connect`](Self::connect). To crash a host, stop its packets on
+/// the in-memory network, and also let its handle hang. Otherwise the host would keep renewing its lease. Hosts of
+/// queues crash in the same way. The test needs the features `sim` of `distribute` and `test-util` of tokio.
+///
+/// ```
+/// use std::time::Duration;
+///
+/// use distribute::{Cookie, Message, Node, sim};
+/// use distribute_entities::store::Fault;
+/// use distribute_entities::{Entities, MemoryStore, entity};
+/// use serde::{Deserialize, Serialize};
+///
+/// #[derive(Default, Serialize, Deserialize, Message)]
+/// #[message(tag = "shop.tickets")]
+/// struct Tickets(u32);
+///
+/// #[entity]
+/// impl Tickets {
+///     fn draw(&mut self) -> u32 {
+///         self.0 += 1;
+///         self.0
+///     }
+/// }
+///
+/// #[tokio::main(flavor = "current_thread", start_paused = true)]
+/// async fn main() -> Result<(), distribute::Error> {
+///     let network = sim::Network::new(1);
+///     let cookie = Cookie::generate();
+///     let node = |host: u8| {
+///         Node::member(format!("n@10.0.0.{host}"), cookie.clone()).network(&network.host([10, 0, 0, host]))
+///     };
+///     let store = MemoryStore::new();
+///
+///     let first = node(1).start().await?;
+///     let store_of_first = store.connect();
+///     Entities::<Tickets>::new(&first).host(store_of_first.clone()).await?;
+///     let second = node(2).join(first.name()).start().await?;
+///     second.ready().await?;
+///     let tickets = Entities::<Tickets>::new(&second);
+///     tickets.host(store.connect()).await?;
+///     assert_eq!(tickets.get("a").draw().await?, 1);
+///
+///     network.kill([10, 0, 0, 1].into());
+///     store_of_first.set_faults(|_| Some(Fault::Hang));
+///     tokio::time::sleep(Duration::from_secs(8)).await; // the lease ends
+///     assert_eq!(tickets.get("a").draw().await?, 2);
+///     Ok(())
+/// }
+/// ```
 #[derive(Clone, Default)]
 pub struct MemoryStore {
     kinds: Arc<Mutex<HashMap<String, Content>>>,

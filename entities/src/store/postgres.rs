@@ -40,12 +40,44 @@ const DEFAULT_CONNECTIONS: usize = 10;
 
 /// A store in a database of PostgreSQL. It needs version 12 or later, and is tested with 15. Cheap to clone.
 ///
-/// Its tables start with `distribute_entities_`, and are created in the first schema of the search path, unless a later
-/// one has them. It keeps no state in a session, so it also works through a pooler in transaction mode. Each commit waits for the disk and for
-/// the synchronous standbys, with any `synchronous_commit` of the server.
+/// Requires the feature `postgres`.
 ///
-/// A failover to a replica that lacks commits loses acknowledged changes, so use synchronous replication. The former
-/// primary may stay reachable, as long as it cannot commit.
+/// Each commit waits for the disk and for the synchronous standbys, with any `synchronous_commit` of the server.
+///
+/// # Failover
+/// A failover to a replica that lacks commits loses acknowledged changes, so use synchronous replication. List the
+/// servers in the URL, as in `postgres://user@one:5432,two:5432/chat`, or use a name that follows the primary.
+///
+/// Stop the former primary before you promote a standby, unless that is its only synchronous standby. In that case the
+/// former primary cannot commit, so it may stay reachable.
+///
+/// # Tables and permissions
+/// The store looks for its [tables](crate::store#tables) in all schemas of the search path. If it finds none, it
+/// creates them in the first schema. So for a separate store in the same database, the search path must not contain the
+/// schema of another store.
+///
+/// The role of a host needs the permission to create the tables, unless you create them in a migration. The file
+/// `entities/postgres.sql` in the repository has the statements for that. The role then needs `USAGE` on the schema,
+/// and `SELECT`, `INSERT`, `UPDATE` and `DELETE` on the tables. Listing and exporting need only the right to read: see
+/// [`connect_read_only`](Self::connect_read_only).
+///
+/// The table of timers has an index by kind. The store builds it in the background if it is missing, or if it is
+/// invalid and no other session is building it. The build ignores the `statement_timeout` and `lock_timeout` of the
+/// role, except behind a pooler that does not pass `options` on. After a temporary failure, the store tries again some
+/// minutes later.
+///
+/// # Connections
+/// A store and its clones share up to 10 connections, unless you set [`max_connections`](Self::max_connections). Keep
+/// the sum over all hosts within the limit of the database. A connection that stops responding is replaced within a few
+/// seconds, unless the server is still working on its statement.
+///
+/// The store keeps no state in a session, so poolers such as PgBouncer work both in session mode and in transaction
+/// mode. In session mode, `default_pool_size` limits the connections of all hosts together.
+///
+/// # Long transactions
+/// An old snapshot slows busy queues and outboxes down. The usual causes are a long transaction, a running `pg_dump`,
+/// and a long query on a standby with `hot_standby_feedback`. Limit their duration, or dump a standby that does not
+/// have this setting.
 #[derive(Clone)]
 pub struct PostgresStore(Arc<Pool>);
 
@@ -68,6 +100,15 @@ impl PostgresStore {
     ///
     /// The files are read for each connection. On Windows, their directory is `%APPDATA%\postgresql`.
     /// Variables such as `PGHOST` are not read.
+    ///
+    /// # TLS
+    /// **Use `sslmode=verify-full`**, because the default mode accepts any server unless there is a file of CAs.
+    /// Without such a file, `verify-full` trusts the CAs of the system, which the store reads again after it has
+    /// rejected a server. A fresh installation of Windows lacks many public CAs, so name a file there.
+    ///
+    /// The revocations in `sslcrl` also apply to the certificates in `sslrootcert`. If the list of an authority is
+    /// expired or is missing from the file, the store logs a warning and connects, unlike libpq. An expired list still
+    /// revokes its certificates.
     ///
     /// # Errors
     /// [`StoreError`] if the URL is invalid, if the database cannot be reached within `connect_timeout` (default 5 s) or

@@ -109,6 +109,16 @@ impl Served for Server {
 ///
 /// It needs no database server, but all entities depend on that node and its disk. While the node restarts, changes
 /// wait. Every member of the cluster can read and change the store.
+///
+/// Each state travels in one message. A call fails without changing its entity if the new state does not fit into the
+/// [`max_message_size`](distribute::Config::max_message_size) of both nodes.
+///
+/// # Order of shutdowns
+/// No order of shutdowns loses an acknowledged change. Still, stop the serving node last, or within half a second of
+/// the hosts. A host that stops later can save nothing more. It cannot release its shards either, so its shutdown and
+/// the next start of a host both wait for the end of its [lease](crate::Hosting#ownership).
+///
+/// To start the nodes in any order, give the hosts [`wait_for_store`](crate::Hosting::wait_for_store).
 #[derive(Clone, Debug)]
 pub struct RemoteStore {
     client: ServedClient,

@@ -65,17 +65,44 @@ const MIN_FILE_SIZE: u64 = 512;
 
 /// A store in one file, which the processes of one machine can share. Cheap to clone.
 ///
-/// Each change is on the disk before it is confirmed. The file must not be on a network file system. SQLite keeps two
-/// more files beside it, whose names end in `-wal` and `-shm`. If one of the three is deleted or replaced, all operations
-/// fail. A plain copy of the file is complete only after a graceful shutdown of all nodes that use it. While they run,
-/// use [`backup`](Self::backup).
-///
-/// A file whose name ends in `-reserve` has no data. It keeps the space with which the store still opens, acknowledges and
-/// deletes on a full disk.
+/// Each change is on the disk before it is confirmed. The file must not be on a network file system.
 ///
 /// One process writes at a time. If it is suspended during a write, for example by SIGSTOP or a debugger, the others
-/// cannot write until it continues or ends. Hosts that use the file through a [`RemoteStore`](super::RemoteStore) do not
-/// block each other.
+/// cannot write until it continues or ends. Hosts that use the file through a [`RemoteStore`](super::RemoteStore) do
+/// not block each other.
+///
+/// # Files
+/// A store `rooms.db` consists of that file, `rooms.db-wal` and `rooms.db-shm`. If one of the three is deleted or
+/// replaced while the store is open, all operations fail.
+///
+/// While nodes use the store, a plain copy of `rooms.db` lacks recent changes, so use [`backup`](Self::backup). After a
+/// graceful shutdown of all these nodes, `rooms.db` is complete. The other two files remain until the last clone of the
+/// store is dropped.
+///
+/// # A full disk
+/// A fourth file, `rooms.db-reserve`, has no data. It occupies a little more than 2 MiB, plus the space that SQLite
+/// needs to move its log into the main file. A write that adds data fails with [`StoreError::Full`] if it would use up
+/// this reserve.
+///
+/// Thanks to the reserve, the store still opens, renews leases, acknowledges jobs and deletes data on a full disk. That
+/// also holds after a restart, and if other files have filled the disk. New data then reuses the space of deleted data,
+/// but the file never shrinks. The reserve has these limits:
+/// - It lets the database grow by only about 1 MiB, for leases, for the states of queues, and for messages that move to
+///   a queue from an outbox, a handler or their delay. A single write of more than 1 MiB may need free space.
+/// - The store releases reserved space just before it writes. Another program that writes at that moment can take it.
+/// - It is no guarantee on a file system that needs space to overwrite data, such as Btrfs or ZFS, or while a long read
+///   such as a backup keeps SQLite from emptying its log.
+///
+/// # Versions of SQLite
+/// A program can link only one SQLite, so sqlx, diesel or rusqlite in your program may decide on its version. This
+/// crate builds beside sqlx 0.8 and 0.9, diesel 2.4, and rusqlite 0.32 to 0.44. If Cargo reports a conflict of
+/// `libsqlite3-sys` with an existing lock file, run `cargo update rusqlite`. To omit SQLite, use
+/// `default-features = false, features = ["postgres", "aws-lc-rs"]`.
+///
+/// **SQLite before 3.51.3 can lose commits if two processes write**, and sqlx 0.8 selects such a version. The store
+/// then logs a warning, and protects itself by locking the file `rooms.db-lock` for each write. Other programs, builds
+/// with a later SQLite, and versions of this crate before 0.1.3 do not take that lock, so they must not write to the
+/// same store.
 #[derive(Clone, Debug)]
 pub struct SqliteStore {
     files: Arc<Files>,
@@ -129,7 +156,17 @@ impl SqliteStore {
     /// Copies one snapshot of the store to a new file, while the hosts continue. The copy has all changes that were
     /// confirmed before this call. It gets its name when it is complete and on the disk.
     ///
-    /// To restore it, stop all hosts, remove the three files of the store, and put the copy in their place.
+    /// To restore it, stop all hosts, and put the copy in the place of the store. **First remove all three
+    /// [files](Self#files) of the store**, because SQLite would apply the old log to the copy.
+    ///
+    /// ```
+    /// use distribute_entities::{SqliteStore, StoreError};
+    ///
+    /// async fn back_up(day: &str) -> Result<(), StoreError> {
+    ///     let store = SqliteStore::open_existing("/var/lib/chat/rooms.db").await?; // fails if the volume is missing
+    ///     store.backup(format!("/var/backups/rooms-{day}.db")).await // a new file; the hosts continue
+    /// }
+    /// ```
     ///
     /// # Errors
     /// [`StoreError`] if the file already exists, or cannot be written.

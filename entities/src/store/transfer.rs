@@ -19,11 +19,41 @@ use crate::store::host_row::lease_duration;
 type Progress<'a> = &'a mut (dyn FnMut(u64) + Send);
 type Transfer<'a> = BoxFuture<'a, Result<u64, TransferError>>;
 
-/// Writes the keys, states, timers, records and epochs of a kind, and returns the number of keys. `progress` receives that number
-/// after each page of up to 1,000 keys or records. The output is flushed, and all later versions can [`import`] it.
+/// Writes the keys, states, timers, records and epochs of a kind, and returns the number of keys. `progress` receives
+/// that number after each page of up to 1,000 keys or records. The output is flushed, and all later versions can
+/// [`import`] it. It has a checksum, so an import notices damage. Both functions use the store directly, and run in
+/// constant memory.
 ///
-/// While hosts run, each key is from another moment. Stop them first to move an application. A kind with records, which
-/// are messages of queues, needs stopped hosts. If the store lists a crashed one, its export takes at least that host's lease.
+/// While hosts run, each key is from another moment. To move an application, stop its hosts, move each kind, and start
+/// the hosts on the new store. The kind of an entity is its tag, such as `Room::TAG`, and all queues together have the
+/// kind [`queue::KIND`](crate::queue::KIND).
+///
+/// A kind with records, which are messages of queues, can be exported only while its hosts are stopped. If the store
+/// lists a crashed host, such an export takes at least as long as the lease of that host.
+///
+/// # Example
+/// This lists some keys of a kind, and moves the kind from SQLite to PostgreSQL. Files need the feature `fs` of tokio.
+///
+/// ```
+/// use distribute_entities::{PostgresStore, SqliteStore, store};
+/// use tokio::fs::File;
+///
+/// async fn print_rooms(rooms: &SqliteStore) -> Result<(), distribute::Error> {
+///     let mut keys = store::keys(rooms, "chat.room", "team/"); // the keys with this prefix, in order
+///     while let Some(key) = keys.next().await {
+///         println!("{}", key?);
+///     }
+///     Ok(())
+/// }
+///
+/// async fn move_rooms(old: &SqliteStore, new: &PostgresStore) -> Result<(), Box<dyn std::error::Error>> {
+///     let file = File::create("rooms.export").await?;
+///     let total = store::export(old, "chat.room", file, |keys| eprintln!("{keys} exported")).await?;
+///     let file = File::open("rooms.export").await?;
+///     store::import(new, "chat.room", file, |keys| eprintln!("{keys} of {total} imported")).await?;
+///     Ok(())
+/// }
+/// ```
 ///
 /// # Errors
 /// [`TransferError`] if the store or the writer fails, if the store has never had the kind, or if a kind with records
