@@ -18,11 +18,63 @@ use super::{ConsumerStats, DeadLetter, DeadLetters, Job, QueueError};
 use crate::LONGEST;
 use crate::key::Key;
 
-/// A named receiver of all messages of a queue, with the settings for a worker of it.
-/// See [`Queues::consumer`](super::Queues::consumer).
+/// A named receiver of all messages of a queue, with the settings for a worker of it. See
+/// [`Queues::consumer`](super::Queues::consumer).
 ///
-/// A new consumer starts at the oldest message that the queue [retains](super::Queues::set_retention). From then on, the queue keeps
-/// each message for it, even while it has no worker.
+/// A new consumer starts at the oldest message that the queue [retains](super::Queues::set_retention). If it must miss
+/// none, [`create`](Self::create) it before the first send. From then on, the queue keeps each message for it, even
+/// while it has no worker. So [`remove`](Self::remove) a consumer that you no longer need, or the queue fills up. A
+/// queue without consumers keeps all new messages for the next one.
+///
+/// # When a worker fails
+/// [`attempts`](Self::attempts) describes what happens if a handler fails. This section is about the worker itself, and
+/// its times apply to the default settings. A job belongs to its worker, so it continues while
+/// [hosts](crate::queue#failures) restart, crash or lose their store.
+///
+/// **The worker shuts down.** Its running handlers get 80% of the timeout of the
+/// [shutdown](distribute::Node::shutdown), or all but its last 2 s if that is more. By default they get 4 s. To let
+/// jobs of a minute finish, use `node.shutdown().timeout(Duration::from_secs(70))`. Unfinished messages go to other
+/// workers, which does not count as an attempt.
+///
+/// **Its process ends.** Its messages run again as soon as the host learns of that, because the port of the worker is
+/// closed, or because a node restarts under the same name. Until then, the worker counts as cut off.
+///
+/// **It is cut off from the hosts.** It drops each handler after the [grace](#the-grace) of that job, and keeps the
+/// results of the finished ones. The messages run again shortly after that, but not before the session between the
+/// worker and the host has ended. If the consumer was removed meanwhile, [`run`](Self::run) ends with
+/// [`QueueError::ConsumerRemoved`].
+///
+/// **It loses only one host.** After a short pause, it finishes its jobs through the other hosts. It gets no new jobs
+/// from the host that it has lost. [`ConsumerStats::sections_without_workers`] and `distribute doctor` show the
+/// [sections](crate::queue#sections) that no worker reaches.
+///
+/// **It cannot decode a message.** Other workers try the message, including those that start later. After 24 hours it
+/// becomes a dead letter.
+///
+/// **A message crashes its process.** That message becomes a dead letter, and the messages that ran beside it do not.
+/// Because a crash does not show which job has caused it, a message that has lost two workers in a row runs alone, or
+/// beside fewer and fewer others. Only a crash while it runs alone counts as an attempt. No crash is counted if the
+/// worker reconnects.
+///
+/// # The grace
+/// A worker that is cut off cannot know whether the host still waits for it. It therefore keeps each job only for a
+/// limited time, the *grace*, and the host gives the message to another worker only after that time. If the section
+/// moves meanwhile, its next host waits too.
+///
+/// The grace starts at the last contact between the worker and the section. It is half of the worker's
+/// `liveness_timeout`, by default 5 s, plus a few round trips, plus the time for which the job had already run, up to
+/// 60 s. That last part counts only for a job that had run for more than a second or two. A younger job is dropped at
+/// once if a host confirms that the worker is cut off from the section.
+///
+/// The grace does not run while the worker reaches any host, or while all hosts are known to have ended. A host does
+/// not count for this if it is cut off itself: from most of the hosts, or from its store and half of the hosts. If the
+/// host of the section is cut off and keeps the section, the grace waits for up to 60 s.
+///
+/// Two runs of one message can still overlap if a handler blocks its thread, or if its process was frozen. They can
+/// also overlap if a worker is cut off together with a second fault:
+/// - No host is running.
+/// - The host fails during the first seconds of the job.
+/// - Most of the hosts are cut off together with the worker, while the others keep the store.
 pub struct Consumer<T> {
     untyped: Untyped,
     settings: Settings,
@@ -36,19 +88,27 @@ impl<T: Message> Consumer<T> {
     }
 
     /// Sets the number of messages that this worker handles at once, from 1 to 65,536. The default is 16.
+    ///
+    /// Any worker with room takes the next message, so set this to the number that its node can handle. It also limits
+    /// the throughput: a worker handles at most this many messages per round trip to the hosts.
     #[must_use]
     pub fn concurrency(mut self, jobs: usize) -> Self {
         self.settings.concurrency = jobs;
         self
     }
 
-    /// Sets the number of attempts after which a message becomes a [`DeadLetter`], and the next one of its key starts. The
-    /// default is 20, which take an hour. With `None`, only [`JobError::permanent`](super::JobError::permanent) ends a message, so
-    /// the order is strict. The setting of the newest connected worker applies to all.
+    /// Sets the number of attempts after which a message becomes a [`DeadLetter`], and the next one of its key starts.
+    /// The default is 20, which take about an hour. With `None`, only
+    /// [`JobError::permanent`](super::JobError::permanent) ends a message, so the order is strict. The setting of the
+    /// newest connected worker applies to all.
     ///
-    /// An error, a panic or a timeout ends an attempt, and the next one follows after 1 s, 2 s and so on, up to 5 min. Messages that
-    /// fail together are spread over up to twice these times. A message that keeps losing its workers runs beside fewer and fewer
-    /// others, and each loss while it runs alone is an attempt. A message also dies if no worker can decode it for 24 hours.
+    /// An error, a panic or a [timeout](Self::timeout) ends an attempt. The next one follows after 1 s, 2 s and so on,
+    /// up to 5 min, preferably on another worker. The later messages of the key wait meanwhile, and other keys
+    /// continue. Messages that fail together are spread over up to twice these times, so that they do not all return at
+    /// once. When a retry is due, it waits for the messages that were ready before it.
+    ///
+    /// A message can also become a dead letter because it [crashes its workers](Self#when-a-worker-fails), or because
+    /// no worker can decode it.
     #[must_use]
     pub fn attempts(mut self, attempts: impl Into<Option<u32>>) -> Self {
         self.settings.max_attempts = attempts.into();
@@ -56,6 +116,9 @@ impl<T: Message> Consumer<T> {
     }
 
     /// Sets the time after which a handler is dropped, and its attempt fails. The default is 5 min, and the maximum one year.
+    ///
+    /// Dropping a handler ends neither its child processes nor its calls of `spawn_blocking`, so set `kill_on_drop` on
+    /// a command. The same applies when a shutdown or [`cancel`](Self::cancel) drops a handler.
     #[must_use]
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.settings.timeout = timeout.min(LONGEST);
@@ -64,12 +127,14 @@ impl<T: Message> Consumer<T> {
 
     /// Runs a worker until its node drains or stops, and creates the consumer if it is new. It waits through outages.
     ///
-    /// Each job runs a clone of the handler in a task of its own, within the trace of its sender. `Ok` acknowledges the message.
-    /// A drain waits for the running handlers, until a fifth of its [timeout](distribute::Node::shutdown) or at most 2 s remain.
+    /// Each job runs a clone of the handler in a task of its own, within the trace of its sender. `Ok` acknowledges the
+    /// message, and `Err` ends an [attempt](Self::attempts). The error may have any error type, or be a `String` or a
+    /// [`JobError`](super::JobError). In a closure that uses `?`, name the type, as in
+    /// `Ok::<_, distribute::Error>(())`. [When a worker fails](Self#when-a-worker-fails) describes what happens to the
+    /// jobs in a shutdown, a crash or a partition.
     ///
-    /// Handlers continue while hosts restart, fail or lose their store. A worker that reaches no host drops each handler after its
-    /// *grace*, and the message runs again. The grace is as long as the job has run, up to 60 s, plus half of the node's
-    /// `liveness_timeout`, by default 5 s.
+    /// A worker opens one stream to each of the 16 [sections](crate::queue#sections) of its queue. If a host has
+    /// reached its [limit of streams](distribute::config::RpcConfig::max_streams), further workers wait.
     ///
     /// # Errors
     /// [`QueueError`] if the name or a setting is invalid, if the queue has too many consumers, or if the consumer was removed
@@ -112,11 +177,18 @@ impl<T: Message> Consumer<T> {
         self.untyped.requests.change(&self.untyped.queue, Command::RemoveConsumer(self.untyped.checked_name()?)).await
     }
 
-    /// Discards the unfinished messages of a key for this consumer, including delayed ones, and returns their number. Dead
-    /// letters stay.
+    /// Discards the unfinished messages of a key for this consumer, including delayed ones, and returns their number.
+    /// Dead letters stay, and other consumers keep their messages. A consumer that does not exist yet has nothing to
+    /// cancel, so [`create`](Self::create) it first.
     ///
-    /// A running handler is dropped when its worker is notified, and later messages of the key wait for that. A worker of 0.1.3
-    /// lets it finish. The host reads the backlog and the delayed messages of the key's section, so the time grows with them.
+    /// A running handler is dropped when its worker is notified, and later messages of the key wait for that. A worker
+    /// of 0.1.3 lets it finish. The queue still remembers the [id](super::Sending::id) of a discarded message, so use a
+    /// new id if you send it again.
+    ///
+    /// The host reads the backlog and the delayed messages of the key's [section](crate::queue#sections), so the time
+    /// grows with them. If cancelled messages have left thousands of gaps in the backlog of a section, further ones
+    /// still count in the backlog until the workers have passed them. They do not run. A section allows that for up to
+    /// 256 keys.
     ///
     /// # Errors
     /// [`QueueError`], such as `Unsupported`. Some messages may be discarded then, so repeat the call. If a host or its store fails
@@ -145,12 +217,32 @@ impl<T: Message> Consumer<T> {
     }
 
     /// Lists the dead letters, in order within each key.
+    ///
+    /// You can [`retry`](Self::retry) or [`delete`](Self::delete) each of them. This retries the messages that have
+    /// timed out:
+    ///
+    /// ```
+    /// use distribute_entities::QueueError;
+    /// use distribute_entities::queue::{Cause, Consumer};
+    ///
+    /// async fn retry_timeouts(billing: &Consumer<u64>) -> Result<(), QueueError> {
+    ///     let mut letters = billing.dead_letters();
+    ///     while let Some(letter) = letters.next().await.transpose()? {
+    ///         // `letter.value` is a `Result`, because the message may have a newer type.
+    ///         println!("{:?} has failed {} times: {}", letter.value, letter.attempts, letter.error);
+    ///         if letter.cause == Cause::Timeout {
+    ///             billing.retry(&letter).await?; // or `delete`
+    ///         }
+    ///     }
+    ///     Ok(())
+    /// }
+    /// ```
     pub fn dead_letters(&self) -> DeadLetters<T> {
         DeadLetters::new(self.untyped.clone())
     }
 
-    /// Returns a dead letter to the end of this consumer's backlog, with its id and new attempts. Does nothing if it was
-    /// already retried or deleted.
+    /// Returns a dead letter to the end of this consumer's backlog. It keeps its id, and starts again at attempt 1.
+    /// Other consumers do not receive it again. Does nothing if it was already retried or deleted.
     ///
     /// # Errors
     /// [`QueueError`] if its host cannot store the change.

@@ -28,14 +28,33 @@ const MAX_SIZE: usize = 6 * PAGE_SIZE;
 const MAX_DELAY: Duration = Duration::from_secs(5);
 
 impl<T: Message> Queue<T> {
-    /// Lets the guests of a gate send to this queue, if they may call `queue.NAME.send`. Needs the feature `guests`.
+    /// Lets the guests of a gate send to this queue, if their credentials allow calls of `queue.NAME.send`.
     ///
-    /// `keys` returns the patterns of the keys that a guest may use, as in `|guest| [format!("{guest}/**")]`. Segments have a `/`
-    /// between them. A `*` matches one segment, and a final `**` any number of them, including none.
+    /// Requires the feature `guests`.
     ///
-    /// The gate decodes each message, and limits the [rate](distribute::guest::GateBuilder::max_rate) of each guest. The ids of
-    /// one guest are apart from all others. An outbox keeps a refused message, and
-    /// [lists](super::LocalOutbox::refused) it with the reason.
+    /// `keys` returns the patterns of the keys that a guest may use, as in `|guest| [format!("{guest}/**")]`. Segments
+    /// have a `/` between them. A `*` matches one segment, and a final `**` any number of them, including none. The
+    /// function may return other patterns at any time, and must be quick.
+    ///
+    /// The guest then sends as usual, with [`Queues::send`](crate::Queues::send) or a
+    /// [`LocalOutbox`](crate::LocalOutbox). It needs the feature `guests` too. A guest can only send: it cannot run a
+    /// worker or manage a queue. The ids of its messages are separate from those of all other senders, so it cannot
+    /// suppress their messages.
+    ///
+    /// The gate decodes each message, and encodes it again with its own type, which drops unknown fields. So **update
+    /// the gates first** when you add a field to the message.
+    ///
+    /// # Rejected messages
+    /// The gate rejects a message, and counts the cause in its statistics, in these cases:
+    /// - `key`: the key is invalid, or is outside the patterns of this guest.
+    /// - `value`: the gate cannot decode the message, or the message is too large.
+    /// - `rate`: the message would wait more than 5 s for the [rate](distribute::guest::GateBuilder::max_rate) of its
+    ///   guest.
+    /// - `unavailable`: the queue is full or has no host, or its store has failed.
+    ///
+    /// An outbox keeps such a message, and [lists](super::LocalOutbox::refused) it if the reason is a lasting one. To
+    /// release a message with a wrong key, allow that key on the gates for a while, or
+    /// [delete](super::LocalOutbox::delete_refused) the message.
     ///
     /// # Errors
     /// [`RegistryError::MethodTaken`] if it was called before.

@@ -37,6 +37,12 @@ pub(super) const PAGE_LEN: usize = 1000;
 pub(super) const GUEST_PAGE_LEN: usize = 100;
 
 /// Identifies a message among all queues. It is the same in each repetition, and is printed as 32 hexadecimal digits.
+///
+/// It also stays the same after the retry of a dead letter, and after the restore of a backup. To ignore repetitions,
+/// store it together with the effect of the message: in a unique column, as the idempotency key of a payment API, or in
+/// the state of an entity. Keep each id for longer than the oldest backup or dead letter that you may still use. With
+/// the default [`max_state_size`](crate::Hosting::max_state_size), an entity has room for about 30,000 ids with their
+/// times.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Message)]
 #[message(tag = "distribute.queues.id")]
 pub struct MessageId(u64, u64);

@@ -18,9 +18,12 @@ pub struct Job<T> {
     pub key: Key,
     /// Is the same in each run of the message, also after the retry of a dead letter. Use it to ignore repetitions.
     pub id: MessageId,
-    /// Is at least 1, and is higher for each later message of the key in this queue. A receiver that stores the last one can
-    /// ignore repeated and late runs. A retried dead letter has a new position. **Positions repeat after a restore of
-    /// the store**, so prefer the `id`.
+    /// Is at least 1, and is higher for each later message of the key in this queue. A retried dead letter has a new
+    /// position.
+    ///
+    /// A receiver that stores the last position can ignore repeated and late runs. But **positions repeat after a
+    /// restore of the store**, or after a failover that loses writes, and that receiver would then ignore new messages.
+    /// So prefer the `id`.
     pub position: u64,
     /// Number of this [attempt](super::Consumer::attempts), from 1. A run with the number 1 may also be a repetition.
     pub attempt: u32,
@@ -62,6 +65,8 @@ impl JobError {
     }
 
     /// Runs the message again after a delay, without using an attempt. Later messages of its key wait.
+    ///
+    /// Nothing limits how often a handler does this. To give up at some time, put a deadline into the message.
     pub fn retry_after(delay: Duration) -> Self {
         Self(Decision::RetryAfter(delay))
     }

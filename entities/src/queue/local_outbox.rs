@@ -37,6 +37,12 @@ const RETRY_TIME: Duration = Duration::from_millis(500);
 ///
 /// Ids are random, so a new or restored file suppresses no message. A restored file sends its old messages again, which a queue
 /// ignores only while it [remembers their ids](Sending::id).
+///
+/// If the forwarding is interrupted, the outbox sends its last messages again. Each [section](crate::queue#sections) of
+/// a queue remembers the ids of these messages for 30 days, for up to 1,024 outboxes, so they are still stored only
+/// once.
+///
+/// A message that cannot be forwarded for a lasting reason stays in the outbox: see [`refused`](Self::refused).
 #[derive(Clone)]
 pub struct LocalOutbox(Arc<Opened>);
 
@@ -167,6 +173,8 @@ impl LocalOutbox {
     }
 
     /// Returns the size of the waiting messages, and the reason why they wait.
+    ///
+    /// The reason appears after the first failed attempt to forward them, which can take 15 s.
     pub fn stats(&self) -> OutboxStats {
         let stats = self.0.outbox.stats();
         let end = self.0.end.borrow().as_ref().map(|error| explain(error));
@@ -174,11 +182,26 @@ impl LocalOutbox {
     }
 
     /// Returns the messages that cannot be forwarded for a lasting reason, as far as the outbox has tried them since it was opened.
+    ///
+    /// For example, the gate of a guest may be unable to decode a message. Only the later messages of its key wait. The
+    /// outbox keeps trying, so you can either correct the cause or [delete](Self::delete_refused) the message.
     pub fn refused(&self) -> Vec<RefusedMessage> {
         self.0.outbox.refused()
     }
 
     /// Deletes a refused message, so that the messages behind it continue. Does nothing if this outbox no longer has it.
+    ///
+    /// ```
+    /// use distribute_entities::{LocalOutbox, QueueError};
+    ///
+    /// async fn delete_refused(outbox: &LocalOutbox) -> Result<(), QueueError> {
+    ///     for message in outbox.refused() {
+    ///         println!("deleting {:?} for {}: {}", message.key, message.queue, message.error);
+    ///         outbox.delete_refused(&message).await?;
+    ///     }
+    ///     Ok(())
+    /// }
+    /// ```
     ///
     /// # Errors
     /// [`QueueError::Store`] or [`QueueError::Displaced`].

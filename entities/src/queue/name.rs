@@ -62,6 +62,9 @@ impl<T> fmt::Debug for Queue<T> {
 }
 
 /// Adds queues to [`Shapes`].
+///
+/// Messages are stored with the shape of their type, so a later build reads them by the names of their fields. Add each
+/// queue to the test that checks your types, as in `Shapes::new().queue(ORDERS)`.
 pub trait QueueShapes {
     /// Adds a queue, whose type counts as [stored](Shapes::stored). The check also finds another type or a new name.
     #[must_use]

@@ -1,4 +1,5 @@
-//! Messages between the hosts of queues and their senders and tools. `docs/protocol.md` describes their order.
+//! Messages between the hosts of queues and their senders and tools. `docs/contributing/protocol.md` describes their
+//! order.
 #![allow(missing_docs, reason = "the public items are hidden")]
 
 pub(super) mod work;

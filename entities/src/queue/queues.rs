@@ -45,6 +45,9 @@ impl Queues {
     }
 
     /// Returns the handle of a consumer, whose name has 1 to 128 visible ASCII characters. A queue has up to 16.
+    ///
+    /// If the hosts use a [`RemoteStore`](crate::RemoteStore), each consumer also needs 1 MiB of the `max_message_size`
+    /// of these nodes, so a low setting allows fewer consumers.
     pub fn consumer<T: Message>(&self, queue: Queue<T>, name: impl Into<String>) -> Consumer<T> {
         Consumer::new(&self.requests, queue.name(), name.into())
     }
@@ -57,13 +60,19 @@ impl Queues {
         self.requests.stats(queue.name()).await
     }
 
-    /// Stores the limit for the largest backlog and all dead letters of a queue, in bytes. The default is 256 MiB.
+    /// Stores the limit for the largest backlog and all dead letters of a queue, in bytes. The default is 256 MiB. The
+    /// setting is kept in the store, so you need to set it only once.
     ///
-    /// Keys hash to 16 *sections*, and each has a sixteenth of the limit. A section refuses senders once it has reached that,
-    /// and handlers of messages at twice the size. A message counts with its key, the shape of its type and 56 bytes.
+    /// Each of the 16 [sections](crate::queue#sections) of the queue has an equal part of the limit, and one key can
+    /// use only the part of its section, by default 16 MiB. Beyond that, a send fails with [`QueueError::Full`], which
+    /// names the slowest consumer. Sends from the handler of a job may use twice the size. A message counts with its
+    /// key, the shape of its type and 56 bytes.
     ///
-    /// If one or a few keys have filled a section, up to twice its size does not count for the other keys. Delayed messages
-    /// have a limit of the same size.
+    /// If a few keys have filled a section, its other keys can still send. For them, the messages of each key that
+    /// takes about 25% of the section or more do not count, up to twice the size of the section.
+    ///
+    /// Delayed messages have a separate limit of the same size. They join the backlog when they are due even if it is
+    /// full, so a delayed send also fails with `Full` while the backlog has twice its size.
     ///
     /// # Errors
     /// [`QueueError`] if a host cannot store the setting.

@@ -63,8 +63,12 @@ impl Sending {
 
     /// Names the message, for example by the number of an order. The default is a random id.
     ///
-    /// A later message with the same queue, key and id succeeds, but is not stored. Each of the 16 sections of a queue remembers
-    /// its last 65,536 ids. [`Job::id`](super::Job::id) is a hash of the three values.
+    /// A later message with the same queue, key and id succeeds, but is not stored, even if the first one is finished
+    /// or dead by then. Each key thus has its own ids. Use [`if_new`](Self::if_new) to learn whether a message was such
+    /// a duplicate. [`Job::id`](super::Job::id) is a hash of the three values.
+    ///
+    /// Each of the 16 [sections](crate::queue#sections) of a queue remembers its last 65,536 ids. A message that is
+    /// repeated later than that is stored again, with the same `Job::id`.
     pub fn id(mut self, id: impl fmt::Display) -> Self {
         if let Ok((section, item)) = &mut self.message {
             item.id = MessageId::chosen(section.queue(), &item.key, &id);
@@ -79,13 +83,16 @@ impl Sending {
         self
     }
 
-    /// Keeps the message from the consumers for this time, at most 100 years. It is stored at once.
+    /// Keeps the message from the consumers for this time. It is stored at once. The longest delay is 100 years, and a
+    /// longer one counts as 100 years.
     ///
-    /// **When it is due, it goes behind the messages that its key has then.** It thus holds up no later message, and messages with
-    /// the same delay keep their order. Time in an outbox counts, by the clock of the sender.
+    /// **When the message is due, it joins the end of its key's queue.** It thus holds up no later message, and
+    /// messages with the same delay keep their order. The time that it spends in an outbox counts towards the delay, by
+    /// the clock of the sender. [`Consumer::cancel`](super::Consumer::cancel) discards it.
     ///
-    /// The send fails with [`QueueError::TooManyDelayed`], or with [`QueueError::Unsupported`] if the host or the gate has 0.1.3.
-    /// An outbox keeps such a message as [refused](super::LocalOutbox::refused).
+    /// Delayed messages have a [limit](super::Queues::set_max_size) of their own, beyond which the send fails with
+    /// [`QueueError::TooManyDelayed`]. It fails with [`QueueError::Unsupported`] if the host or the gate has version
+    /// 0.1.3. In both cases, an outbox keeps the message as [refused](super::LocalOutbox::refused).
     pub fn delay(mut self, delay: Duration) -> Self {
         self.delay = delay;
         self

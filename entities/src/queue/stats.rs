@@ -5,7 +5,52 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-/// State of a queue.
+/// State of a queue. [`Queues::stats`](super::Queues::stats) returns it, and the command `distribute queues` shows it.
+///
+/// # Metrics
+/// With the feature `metrics`, each host publishes gauges for its own [sections](crate::queue#sections) every 5 s. To
+/// get the value for a whole queue, combine those of the hosts as the table shows. The names start with
+/// `distribute_queues_`. All metrics have the labels `node` and `queue`.
+///
+/// | gauge | meaning | over the hosts |
+/// |---|---|---|
+/// | `size_bytes` | size that counts towards the limit | sum |
+/// | `delayed` | messages whose delay has not ended | sum |
+/// | `full` | 1 if the queue rejects the messages of some keys | maximum |
+/// | `stopped` | 1 if a part of the queue is unreadable | maximum |
+///
+/// These gauges also have the label `consumer`:
+///
+/// | gauge | meaning | over the hosts |
+/// |---|---|---|
+/// | `backlog` | messages that are neither acknowledged nor dead | sum |
+/// | `running` | messages that workers are handling | sum |
+/// | `dead_letters` | dead letters | sum |
+/// | `oldest_age_seconds` | age of the oldest message of the backlog | maximum |
+/// | `workers` | connected workers | maximum |
+///
+/// Two counters with the same three labels count the runs that have ended without a result. Workers publish
+/// `dropped_runs_total` for the handlers that they have dropped, and hosts publish `repeated_runs_total` for the
+/// messages that they run again.
+///
+/// A host of queues also has the [metrics and log events of a host of entities](crate::stats), with the kind
+/// `distribute.queues`.
+///
+/// # Log events
+/// The target of these events is `distribute::queues`. The first one is an error, and the others are warnings.
+/// - `section of a queue stopped`: a stored record is damaged or missing.
+/// - `job failed`: an attempt has failed. A worker logs at most one of these per second, and the field `total` has the
+///   number of all its failures.
+/// - `jobs dropped` on a worker, and `jobs run again` on a host: runs have ended without a result. The field `cause`
+///   has the reason.
+/// - `jobs dropped at shutdown timeout`: handlers were still running when the time for the shutdown had ended.
+/// - `dead letters stored`: messages have become dead letters.
+/// - `worker cannot reach its queue`: a worker cannot connect to a section, and keeps trying.
+/// - `running jobs of a section are unknown`: a host cannot read which jobs the workers of the previous host have.
+/// - `outbox cannot forward messages` and `cannot read the outbox`: the messages stay in the outbox meanwhile.
+///
+/// A handler continues the trace of its sender. The events that it logs are in the span `job`, which has the target
+/// `distribute::call` and the fields `queue`, `consumer`, `key` and `trace_id`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct QueueStats {
@@ -34,7 +79,8 @@ pub struct QueueStats {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct ConsumerStats {
-    /// Messages that are neither acknowledged nor dead.
+    /// Messages that are neither acknowledged nor dead. This includes running messages and those that wait for a retry,
+    /// but no delayed ones.
     pub backlog: u64,
     /// Size of the backlog and the dead letters, in bytes.
     pub size: u64,

@@ -14,8 +14,12 @@ use crate::store::{Digest, Record, RecordScan, digest};
 
 /// A message that an outbox cannot forward for a lasting reason. See [`LocalOutbox::refused`](crate::LocalOutbox::refused).
 ///
-/// The later messages of its key wait, and are not listed. The outbox keeps trying: for each section, it sends one such message
-/// at least every 30 s, and all of them after a success.
+/// The later messages of its key wait, and are not listed. Other keys continue, unless 10,000 keys of one
+/// [section](crate::queue#sections) have a refused message. The outbox keeps trying these messages one after another,
+/// and tries all of them again after a success.
+///
+/// A damaged record of the outbox is listed too, without a key.
+/// [`LocalOutbox::delete_refused`](crate::LocalOutbox::delete_refused) removes it like a message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct RefusedMessage {

@@ -81,7 +81,9 @@ impl QueueHosting {
         self
     }
 
-    /// Like [`Hosting::wait_for_store`](crate::Hosting::wait_for_store).
+    /// Makes the start of the host wait for the store, however long that takes, so that the node can start before its
+    /// store. Without it, the start fails once the store has been unavailable for the duration of a lease.
+    /// [`Hosting::wait_for_store`](crate::Hosting::wait_for_store) has the details.
     pub fn wait_for_store(mut self) -> Self {
         self.startup.settings.waits_for_store = true;
         self

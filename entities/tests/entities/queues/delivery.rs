@@ -275,9 +275,9 @@ async fn metrics_show_the_backlog_until_the_host_stops() {
         |name| f64::from_bits(recorder.values()[&format!("distribute_queues_{name} n1@10.0.0.1:4370 numbers a")]);
     let names = ["backlog", "running", "workers", "dead_letters", "oldest_age_seconds"];
     assert_eq!(names.map(value).map(f64::round), [20.0, 3.0, 1.0, 0.0, 5.0]);
-    let guide = include_str!("../../../../docs/guide/queues.md");
+    let documentation = include_str!("../../../src/queue/stats.rs");
     for name in recorder.values().keys().filter_map(|key| key.strip_prefix("distribute_queues_")?.split(' ').next()) {
-        assert!(guide.contains(&format!("`{name}`")), "the guide lacks the metric {name}");
+        assert!(documentation.contains(&format!("`{name}`")), "`QueueStats` does not list the metric {name}");
     }
     host.node.shutdown().await;
     until("the gauges are reset", || names.map(value) == [0.0; 5]).await;
