@@ -316,7 +316,15 @@ impl<'a> Attempts<'a> {
 
 /// A call to a method of an entity. It is made when it is awaited, which needs a tokio runtime.
 ///
-/// The call waits while its shard moves or has no reachable host, for at most nine tenths of its timeout.
+/// The call waits while its shard moves or has no reachable host, for almost all of its timeout. The default timeout of
+/// 5 s may end before a crashed host is [replaced](crate::Hosting#failures). If the call should outlast a crash, add
+/// [`retry`](Self::retry) or a longer [`timeout`](Self::timeout). A call that was already sent to the crashed host is
+/// repeated only if it is [`idempotent`](Self::idempotent).
+///
+/// A call that starts after another one has succeeded also runs after it. Concurrent calls run in any order.
+///
+/// The calls that a method makes inherit the deadline of its own call. If entities call each other in a cycle, they
+/// wait for each other until that deadline. The call of an entity to itself fails at once.
 ///
 /// # Errors
 /// | [`CallError`] | effect | cause |

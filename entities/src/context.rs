@@ -127,11 +127,14 @@ impl EntityContext {
         lock(&self.after_save).push(Box::new(effect));
     }
 
-    /// Sends a message to a [queue](crate::queue). It is stored together with the state after this method, or not at all.
-    /// Like the state, it is also stored if the method returns an `Err`.
+    /// Sends a message to a [queue](crate::queue). It is stored together with the state after this method, or not at
+    /// all. Like the state, it is also stored if the method returns an `Err`.
     ///
-    /// The response waits for that save, also with [`save_every`](crate::Hosting::save_every). The host then forwards the
-    /// message, and keeps it while the queue is full or unreachable. The messages of one entity to one key keep their order.
+    /// The response waits for that save, also with [`save_every`](crate::Hosting::save_every). The host then forwards
+    /// the message. While the queue is full or unreachable, the message waits in the store of the entity, in its
+    /// *outbox*. The messages of one entity to one key keep their order.
+    /// [`Entities::refused`](crate::Entities::refused) lists the messages that cannot be forwarded for a lasting
+    /// reason.
     ///
     /// If the message cannot be accepted, **the call fails with `Aborted` and its change is discarded**. That happens if:
     /// - the key has more than 255 bytes, or the message cannot be encoded or has more than 1 MiB

@@ -1,4 +1,93 @@
 //! Statistics of hosts, for programs, metrics and the command-line tool.
+//!
+//! [`Entities::stats`](crate::Entities::stats) returns the [`HostStats`] of one host. The command `distribute entities`
+//! shows them for the whole cluster, and `distribute doctor` explains their faults. Queues have [metrics and log events
+//! of their own](crate::queue::QueueStats#metrics).
+//!
+//! # Metrics
+//! With the feature `metrics`, each host publishes these metrics every 5 s. Their names start with
+//! `distribute_entities_`, and their labels are `node` and `kind`. The names that end in `_total` are counters, and the
+//! others are gauges.
+//!
+//! | metric | meaning |
+//! |---|---|
+//! | `lease_seconds` | remaining time of the lease |
+//! | `expired_leases_total` | times that the lease has expired |
+//! | `evictions_total` | other hosts that this host has evicted |
+//! | `hosts` | hosts that the store lists |
+//! | `shards` | shards that this host serves |
+//! | `unowned_shards` | shards without an owner |
+//! | `shards_gained_total`, `shards_released_total` | shards that this host has received, and has given away |
+//! | `active` | entities in memory |
+//! | `activations_total` | entities that were loaded or created |
+//! | `failed_activations_total` | activations that have failed, because of unreadable state or in `activated` |
+//! | `passivations_total` | idle entities that were removed from memory |
+//! | `unreadable` | keys whose stored state is unreadable |
+//! | `waiting_calls` | calls that wait for their entity or for its save |
+//! | `overloaded_calls_total` | calls that were rejected because of a limit |
+//! | `aborted_calls_total` | methods that were stopped, or whose change was not saved |
+//! | `panics_total` | methods that have panicked |
+//! | `timer_runs_total` | runs of timers |
+//! | `timer_failures_total` | runs of timers that must be repeated |
+//! | `timer_delay_seconds` | delay of the oldest timer that is overdue |
+//! | `saves_total` | changes and deletions that the store has confirmed |
+//! | `save_batches_total` | operations of the store that contained these saves |
+//! | `fenced_saves_total` | saves that the store has rejected, usually because the shard had another owner |
+//! | `store_errors_total` | operations of the store that have failed |
+//! | `other_stores` | hosts of this kind that use another store |
+//! | `outbox_bytes` | size of the messages that are not in their queues yet |
+//!
+//! Only kinds with timers have the metrics of timers. Each method of an entity is also a method of its node, with a
+//! name such as `chat.room.post`. Its calls and latencies are thus in the [statistics of the node](distribute::stats).
+//!
+//! # Log events
+//! The target of these events is `distribute::entities`. Events about one entity contain its key. The events that your
+//! own methods log are in the span `call`, with the fields `method`, `key` and `trace_id`. Those of your timers are in
+//! the span `timer`, with `kind`, `key` and `method`.
+//!
+//! ## Errors
+//! - `deferred changes lost`: changes that [`save_every`](crate::Hosting::save_every) had acknowledged were not saved.
+//! - `host uses another store, and serves the same keys`: see [One cluster with two
+//!   stores](crate::Hosting#one-cluster-with-two-stores).
+//! - `waiting, because another cluster owns the shards`: see [Two clusters with one
+//!   store](crate::Hosting#two-clusters-with-one-store).
+//!
+//! ## Warnings about hosts
+//! - `waiting for the store`: a host with [`wait_for_store`](crate::Hosting::wait_for_store) cannot start yet.
+//! - `host cannot hand its shards over`: a host that stops has not released its shards in time, so the other hosts wait
+//!   for the end of its lease.
+//! - `lease expired`: this host has not renewed its [lease](crate::Hosting#ownership) in time, and rejects calls.
+//! - `host evicted`: this host has evicted another one, whose lease had ended.
+//! - `evicted by another host; joining again`: another host has evicted this one.
+//! - `isolated from the other hosts`: see [Partitions](crate::Hosting#partitions).
+//! - `host of another cluster uses the store`: the owners log this when two clusters share a store.
+//!
+//! ## Warnings about operations
+//! Each of these is logged at most once per second: `store operation failed`, `activation failed`, `call aborted` and
+//! `timer failed`.
+//!
+//! ## Warnings about the store
+//! - `node stores values without strict names`: the node lacks
+//!   [`strict_names`](distribute::node::NodeBuilder::strict_names), so a later build may read a removed field into a
+//!   new one.
+//! - `part of the state is stored by position`: a part of the type has no shape, so a later build cannot read it by
+//!   name.
+//! - `store saves without a check for conflicts`: the store lacks [`save_checked`](crate::store::Store::save_checked).
+//! - `store has an earlier content; loading again`: the store has lost changes, as in a restore or a failover.
+//! - `cannot remove deleted keys`: the removal of the [rows of deleted keys](crate::store#tables) has failed.
+//! - `checkpoint of the store failed`: the store could not move its log into its main file.
+//!
+//! Only `SqliteStore` logs these:
+//! - `cannot reserve disk space`: the store lacks the reserve with which it keeps working on a full disk.
+//! - `no write-ahead log; loads and saves block each other`: SQLite could not enable its log for this file.
+//! - `this SQLite can lose commits beside writers of other builds`: the program has a SQLite before 3.51.3.
+//!
+//! Only `PostgresStore` logs these:
+//! - `commits wait for a synchronous standby`: the primary cannot commit until a standby responds.
+//! - `store is not in the first schema of the search path`: the store uses the tables of a later schema.
+//! - `timers lack their index by kind`: the index could not be built. The event contains its SQL statement.
+//! - `cannot read the new TLS files`: a file of certificates, keys or revocations has become unreadable.
+//! - `no current revocation list`: the list of an authority is expired, or is missing from `sslcrl`.
 
 #[cfg(feature = "metrics")]
 mod metrics;

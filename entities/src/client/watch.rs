@@ -20,13 +20,21 @@ use crate::lock;
 impl<R: Sendable> EntityCall<R> {
     /// Watches a method with `&self`. The stream returns its present result, and then each different one after a save.
     ///
-    /// A slow watcher skips to the latest result, and never delays the entity. The stream continues through moves, crashes
-    /// and outages. Each result is that of a call, so it is saved and never older than the one before, unless the hosts use
-    /// [`save_every`](crate::Hosting::save_every).
+    /// A watcher never delays the entity. It skips to the latest result if the state changes faster than the watcher
+    /// reads, or more than once per round trip. If each change counts, keep a list of them in the state. A result with
+    /// a `HashMap` or `HashSet` needs `PartialEq` to be recognized as unchanged.
     ///
+    /// The stream continues through moves, crashes and outages. Each result is that of a call, so it is saved and never
+    /// older than the one before. The exception is a host with [`save_every`](crate::Hosting::save_every), where a
+    /// watch can show a change that a crash then loses. [`Watch::next`] lists the errors that end the stream.
+    ///
+    /// # Cost
     /// Equal watches of a node share one stream from the host, and one call after each change. The
-    /// [`timeout`](Self::timeout) applies to each of these calls. If it expires, the next call gets four times as long, up to
-    /// 5 min. A result with a `HashMap` or `HashSet` needs `PartialEq` to be recognized as unchanged.
+    /// [`timeout`](Self::timeout) applies to each of these calls. If it expires, the next call gets more time.
+    ///
+    /// While nothing changes, a watch sends no requests, and it does not keep the entity in memory. If the host has
+    /// reached its [limit of streams](distribute::config::RpcConfig::max_streams), the watch instead calls the method
+    /// once or twice per second.
     pub fn watch(self) -> Watch<R> {
         let results = stream::try_unfold(Stage::New(self), |stage| async move {
             let mut watcher = stage.into_watcher()?;
@@ -41,6 +49,44 @@ impl<R: Sendable> EntityCall<R> {
     ///
     /// With the default settings, [`CutOff`](WatchEvent::CutOff) follows about 10 s after the path or all hosts have failed.
     /// It may be the first event. The next one is the present result, also if that has not changed.
+    ///
+    /// # Example
+    /// A gate can take its list of revoked guests from an entity instead of a file. Each gate watches the list, and
+    /// reports an error while it is cut off. It keeps its last list during that time, so it still admits the guests
+    /// that were revoked since. This needs the feature `guests` of `distribute`.
+    ///
+    /// ```
+    /// use distribute::guest::{Gate, Revocations};
+    /// use distribute::{Message, NodeName};
+    /// use distribute_entities::{Entities, EntityContext, WatchEvent, entity};
+    /// use serde::{Deserialize, Serialize};
+    ///
+    /// #[derive(Default, Serialize, Deserialize, Message)]
+    /// #[message(tag = "fleet.stolen")]
+    /// struct Stolen(Revocations);
+    ///
+    /// #[entity]
+    /// impl Stolen {
+    ///     fn revoke(&mut self, context: &EntityContext, guest: NodeName) {
+    ///         self.0.revoke(&guest, context.now());
+    ///     }
+    ///
+    ///     fn list(&self) -> Revocations {
+    ///         self.0.clone()
+    ///     }
+    /// }
+    ///
+    /// async fn follow_revocations(gate: &Gate) -> Result<(), distribute::Error> {
+    ///     let mut events = Entities::<Stolen>::new(gate.member()).get("all").list().watch_events();
+    ///     while let Some(event) = events.next().await {
+    ///         match event.inspect_err(|error| gate.set_revocations_error(error))? {
+    ///             WatchEvent::Current(list) => gate.set_revocations(list),
+    ///             WatchEvent::CutOff(cause) => gate.set_revocations_error(cause),
+    ///         }
+    ///     }
+    ///     Ok(())
+    /// }
+    /// ```
     pub fn watch_events(self) -> Watch<WatchEvent<R>> {
         let events = stream::try_unfold(Stage::New(self), |stage| async move {
             let mut watcher = stage.into_watcher()?;

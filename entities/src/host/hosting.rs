@@ -76,6 +76,67 @@ impl Settings {
 /// If an owner has crashed, the future waits for the end of its lease, so that the first call succeeds. While hosts of
 /// another cluster own the shards, the node is a host without shards, and logs an error.
 ///
+/// # Ownership
+/// Two hosts must never change the same key, even if one of them only seems to be dead. The store enforces that:
+/// - The keys of a kind hash to 1,024 *shards*. The store records which host owns each shard.
+/// - A host runs methods only while it has a [*lease*](Self::lease_duration), which it keeps renewing in the store.
+/// - If a host stops renewing its lease, another host *evicts* it once the lease has ended. The remaining hosts then
+///   take its shards.
+/// - Each change of the owner gives a shard a higher number, its *epoch*. The store rejects writes with another epoch,
+///   so a former owner cannot overwrite newer state.
+///
+/// The clocks of the hosts need not agree. They only have to run at similar speeds, within
+/// [`max_clock_drift_ppm`](distribute::config::ElectionConfig::max_clock_drift_ppm). A read can be outdated only if the
+/// clock of a paused host stops too, as it does in some suspended virtual machines.
+///
+/// # Failures
+/// The times in this section apply to the default settings.
+///
+/// **A host shuts down or drains.** All its shards move at once, and calls follow them. No call fails if the running
+/// methods end within the [`move_timeout`](Self::move_timeout), even if they call other entities. The last host of a
+/// kind keeps serving until the other work on its own node has ended.
+///
+/// **A host crashes or is paused.** Its keys respond again within 8 s, with all acknowledged changes. Calls that were
+/// already sent to it fail with the effect `Unknown`, unless they are [idempotent](crate::EntityCall::idempotent). If
+/// the host continues later, the store rejects its writes. A host that is paused while it writes to a shared SQLite
+/// file blocks all the other hosts.
+///
+/// **The store is unreachable.** Changes wait for it, and reads continue until the lease ends. After that, calls fail
+/// with the effect `NotDone`. If no host reaches the store, none is evicted. If the others still reach it, they take
+/// the shards of this host, as after a crash.
+///
+/// **The store is full.** A change fails with that cause, and the entity continues with its stored state. But if an
+/// earlier attempt to save the change may have reached the store, the entity waits for space instead. `SqliteStore`
+/// keeps room for leases and deletions. If another store cannot even renew the lease, all calls fail with the effect
+/// `NotDone` after 5 s.
+///
+/// # Partitions
+/// In a partition, hosts may reach the store but not each other. A host notices this when another one keeps renewing
+/// its lease, although it is not a live member of the cluster. A host that is cut off from at least half of the hosts
+/// is *isolated*.
+/// - If one side has most of the hosts, such as two of three, the isolated hosts release their shards, and the larger
+///   side serves all keys.
+/// - If no side has most of them, such as with two and two, all hosts are isolated. Each keeps an equal share, so each
+///   side serves a part of the keys.
+///
+/// A call fails if the host of its key is on the other side. Hosts give no shards to an isolated host that they have
+/// never seen as a member.
+///
+/// # Two clusters with one store
+/// A new host may find that the shards have running owners, none of which it has ever seen as a member. These probably
+/// belong to another cluster, so the new host takes no shards as long as they renew their leases. Both sides log this.
+/// The same happens to a host that starts during a partition, on a side that has no owners.
+///
+/// # One cluster with two stores
+/// Hosts with different stores would serve the same keys with different state. The start therefore fails with
+/// [`HostError::OtherStore`] if a running host of the kind uses another store. There are two exceptions:
+/// - Another running host uses the same store as the new one.
+/// - All hosts with other stores are [clients](distribute::node::NodeBuilder::client), the new host is not a client,
+///   and its store has been used for this kind before. This lets the only server of a cluster restart.
+///
+/// Running hosts with different stores log an error, and list each other in
+/// [`HostStats::other_stores`](crate::stats::HostStats::other_stores). Callers prefer the hosts that are not clients.
+///
 /// # Errors
 /// [`HostError`] if a setting is invalid, if the node already hosts the kind or is draining, if a running host has
 /// another store, or if the store fails or lacks the timers of the kind. An unavailable store is tried for the duration of a
@@ -121,6 +182,9 @@ impl Hosting {
 
     /// Sets the clock of timers and of [`EntityContext::now`](crate::EntityContext::now), for tests in virtual time. The
     /// default is `SystemTime::now`. The host reads it at least once per second, so it may jump. Leases do not use it.
+    ///
+    /// To follow the paused clock of tokio, pass `move || start + instant.elapsed()`, where `start` is a `SystemTime`
+    /// and `instant` is a `tokio::time::Instant`.
     pub fn clock(mut self, now: impl Fn() -> SystemTime + Send + Sync + 'static) -> Self {
         self.environment.clock = Arc::new(now);
         self
@@ -146,8 +210,9 @@ impl Hosting {
         self
     }
 
-    /// Sets the time that running methods get when their shard moves. The default is 2 s. Keep it below
-    /// [`Config::shutdown_timeout`](distribute::Config::shutdown_timeout), and below the timeouts of calls.
+    /// Sets the time that running methods get when their shard moves. A method that takes longer is dropped, with its
+    /// change. The default is 2 s. Keep it below [`Config::shutdown_timeout`](distribute::Config::shutdown_timeout),
+    /// and below the timeouts of calls.
     ///
     /// The shard still accepts the calls of running methods. If they come from a shard that stays, the time can double.
     pub fn move_timeout(mut self, timeout: Duration) -> Self {
@@ -155,8 +220,8 @@ impl Hosting {
         self
     }
 
-    /// Sets the maximum size of an encoded state without its shape, in bytes. The default is 1 MiB, the maximum 8 MiB. A
-    /// call that leaves a larger state fails, and changes nothing.
+    /// Sets the maximum size of an encoded state without its shape, in bytes. The default is 1 MiB, the maximum 8 MiB.
+    /// A call that leaves a larger state fails with `Aborted`, and the stored state stays as it is.
     pub fn max_state_size(mut self, bytes: usize) -> Self {
         self.settings.max_state_size = bytes;
         self
@@ -224,9 +289,19 @@ impl Hosting {
         self
     }
 
-    /// Waits without a time limit while the store is unavailable or full, so that nodes and their store can start in any
-    /// order. The log and [`Node::health`](distribute::Node::health) name the cause meanwhile. A permanent error or a drain of
-    /// the node ends the wait.
+    /// Makes the start of the host wait for the store, however long that takes.
+    ///
+    /// Use this if your nodes can start before their store, as they may after a power cut. Without it, awaiting
+    /// [`Entities::host`](crate::Entities::host) fails once the store has been unavailable for the duration of a
+    /// [lease](Self::lease_duration), by default 5 s. With it, the future keeps trying while the store is unavailable
+    /// or full, and ends when the node is a host. Meanwhile, the warning `waiting for the store` and
+    /// [`Node::health`](distribute::Node::health) name the cause.
+    ///
+    /// The future still fails if waiting cannot help, for example because the password is wrong, or if the node drains
+    /// or shuts down. The setting concerns only the start: a running host always waits for its store to return.
+    ///
+    /// With PostgreSQL, create the store with `PostgresStore::connect_lazy`, because `connect` itself fails if the
+    /// database is not running.
     pub fn wait_for_store(mut self) -> Self {
         self.startup.settings.waits_for_store = true;
         self

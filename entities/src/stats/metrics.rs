@@ -5,8 +5,10 @@ use distribute::__companion::{Labels, Unit, describe_counter, describe_gauge};
 use super::{HostCounters, HostStats, TimerStats};
 
 impl HostStats {
-    /// Publishes the metrics `distribute_entities_*` to the recorder of the `metrics` facade, with the labels `node` and
-    /// `kind`. A host does this every 5 seconds, and once more when it stops.
+    /// Publishes the [metrics](crate::stats#metrics) `distribute_entities_*` to the recorder of the `metrics` facade,
+    /// with the labels `node` and `kind`. A host does this every 5 seconds, and once more when it stops.
+    ///
+    /// Requires the feature `metrics`.
     pub fn record(&self) {
         let labels = Labels::of_node(module_path!(), self.node.name().as_str()).with("kind", &self.kind);
         let gauges = [

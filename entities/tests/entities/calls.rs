@@ -421,9 +421,9 @@ async fn statistics_reach_other_nodes_and_the_recorder() {
         (value("saves_total"), value("shards_released_total"), f64::from_bits(value("shards"))),
         (1, 512, 512.0)
     );
-    let guide = include_str!("../../../docs/guide/entities.md");
+    let documentation = include_str!("../../src/stats.rs");
     for name in values.keys().filter_map(|key| key.strip_prefix("distribute_entities_")?.split(' ').next()) {
-        assert!(guide.contains(&format!("`{name}`")), "the guide lacks the metric {name}");
+        assert!(documentation.contains(&format!("`{name}`")), "the module `stats` does not list the metric {name}");
     }
     assert!(Entities::<Log>::new(&cluster.seed).stats().is_none());
 }
