@@ -188,7 +188,8 @@ impl<T: Message> Consumer<T> {
     /// The host reads the backlog and the delayed messages of the key's [section](crate::queue#sections), so the time
     /// grows with them. If cancelled messages have left thousands of gaps in the backlog of a section, further ones
     /// still count in the backlog until the workers have passed them. They do not run. A section allows that for up to
-    /// 256 keys.
+    /// 256 keys. For a further key, the call cancels only the first messages and fails, so repeat it when the backlog
+    /// is shorter.
     ///
     /// # Errors
     /// [`QueueError`], such as `Unsupported`. Some messages may be discarded then, so repeat the call. If a host or its store fails
