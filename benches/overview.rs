@@ -8,7 +8,7 @@ use std::time::Instant;
 
 use measure::{emulator, nats_server};
 
-const OTHERS: &str = "docs/benchmarks.md lists all benchmarks. `cargo bench --bench NAME` runs one in full.";
+const OTHERS: &str = "benches/README.md lists the other benchmarks. `cargo bench --bench NAME` runs one in full.";
 
 struct Part {
     subject: &'static str,

@@ -86,7 +86,7 @@ pub(crate) fn with_clean_stack<T>(compute: impl FnOnce() -> T) -> T {
 /// intermediate certificates may follow the certificate of the node. [`NodeBuilder::start`](crate::node::NodeBuilder::start)
 /// checks all of this as a peer would.
 ///
-/// The dates and the path length constraint of a trusted authority are not checked. A node
+/// A node trusts at most 64 authorities. Their dates and path length constraints are not checked. A node
 /// [warns](crate::trust::Trust::expires_at) before its own certificate or an intermediate one expires.
 ///
 /// Files are PEM or DER. Byte order marks, UTF-16, any line breaks, indentation and text between PEM blocks are

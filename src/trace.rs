@@ -16,8 +16,9 @@
 //! The span of a handler has the target `distribute::call` and the level `info`, and is named after its method. It has
 //! the attributes `rpc.system.name` and `rpc.method`. Unless it belongs to an actor, it also has
 //! `rpc.response.status_code`, and `error.type` if the handler has failed or returned an `Err`. A client span has the
-//! same attributes, and its time includes dials and retries. For a call to a mailbox, it is named after the tag of the
-//! message. The spans of the library's own calls have the level `debug`.
+//! same attributes, except that an `Err` of the handler is no error there. Its time includes dials and retries.
+//! For a call to a mailbox, it is named after the tag of the message.
+//! The spans of the library's own calls have the level `debug`.
 //!
 //! If a filter hides these spans, your own spans still form one trace. [`TraceId::scope`] follows the decision of the
 //! sampler. `tracestate` and baggage are not sent to other nodes.

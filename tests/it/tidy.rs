@@ -280,7 +280,7 @@ fn architecture_names_every_unit() {
     let root = repository();
     let text = fs::read_to_string(root.join("ARCHITECTURE.md")).unwrap();
     assert!(text.lines().count() <= 200, "ARCHITECTURE.md has {} lines", text.lines().count());
-    let text = fs::read_to_string(root.join("docs/code.md")).unwrap();
+    let text = fs::read_to_string(root.join("docs/contributing/code.md")).unwrap();
     let units = LAYERS.iter().copied().flatten().flat_map(|unit| unit.split(' '));
     let is_missing = |unit: &&str| !["`", ".rs", "/"].iter().any(|end| text.contains(&format!("`{unit}{end}")));
     assert_eq!(units.filter(is_missing).collect::<Vec<_>>(), [""; 0]);

@@ -1,5 +1,5 @@
 //! An auction site with live bids. `cargo run -p auction` starts three processes on one SQLite file, and prints their
-//! addresses. `docs/guide/auction.md` explains the code.
+//! addresses. The README of this example explains the code.
 
 mod auction;
 mod http;

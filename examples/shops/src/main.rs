@@ -1,5 +1,5 @@
 //! A chain of shops. `cargo run -p shops` starts three backends and five tills, and prints the address of a page.
-//! `docs/guide/shops.md` explains the code.
+//! The README of this example explains the code.
 
 mod http;
 mod launcher;

@@ -270,12 +270,9 @@ impl NodeBuilder {
 
     /// Sets the zone of this node, such as the availability zone of a cloud. By default, a node has no zone.
     ///
-    /// Calls, casts and streams from this node to a group go to members in the same zone. They spill over to all
-    /// members while those are suspected or stalled, fail, return more errors, or respond more than twice as slowly as
-    /// the others. For a member with at least two more pending calls of this node, the limit is 1.1 times.
-    ///
-    /// Up to one call in 32 leaves a healthy zone, to measure the others. Work of any kind also spills over while
-    /// it piles up on a member. Broadcasts and gathers reach all zones.
+    /// Calls, casts and streams from this node to a group go to the members in the same zone, unless those fail, are
+    /// slow or are overloaded: see [`Destination`](crate::rpc::Destination#zones). Broadcasts and gathers reach all
+    /// zones, and zones do not affect names or the placement of entities.
     ///
     /// Names are compared exactly. They have 1 to 64 bytes, without white space, quotes and control characters.
     /// Otherwise the start fails with
@@ -645,7 +642,8 @@ impl NodeBuilder {
     /// setting, a rename needs `#[serde(alias)]`.
     ///
     /// The setting marks the shapes that this node sends and stores. Values without the mark are still guessed, such as state
-    /// that was saved earlier. Readers before version 0.1.2 ignore the mark. The guide's chapter *Changing a type* has details.
+    /// that was saved earlier. Readers before version 0.1.2 ignore the mark.
+    /// [`Message`](crate::Message#guesses) lists all guesses.
     pub fn strict_names(mut self) -> Self {
         self.config.strict_names = true;
         self

@@ -106,7 +106,7 @@ fn released_nodes_accept_the_removal_of_a_dead_member() {
     old.stop();
 }
 
-/// The upgrade step of `docs/security.md` for a cookie file that the released build takes for a passphrase.
+/// The upgrade step of `docs/upgrades.md` for a cookie file that the released build takes for a passphrase.
 #[test]
 #[ignore = "run tests/compat/check.sh"]
 fn released_tool_replaces_a_cookie_with_a_byte_order_mark() {

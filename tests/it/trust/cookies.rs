@@ -146,7 +146,7 @@ fn verbatim_cookie_is_the_whole_text() {
     }
 }
 
-/// The steps of `docs/security.md`. After each restart, the two nodes connect in both directions.
+/// The steps of `docs/upgrades.md`. After each restart, the two nodes connect in both directions.
 #[tokio::test(start_paused = true)]
 async fn rolling_restarts_replace_a_verbatim_cookie() {
     let network = Network::new(1);

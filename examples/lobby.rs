@@ -1,28 +1,26 @@
-# A chat backend
+//! A chat backend. The users of a room meet on one server, and continue on another one if it fails.
+//!
+//! - Each room is an actor with a name. A name has one owner, so all users of a room meet on the same server.
+//! - Each server has a lobby, a service that opens rooms. The lobbies are a group, so the rooms spread over the servers.
+//! - Each user runs a client. It monitors its room, and opens it again when the room ends.
+//!
+//! ```text
+//! cargo run --bin lobby
+//!     checks the program with two servers and two clients in one process
+//!
+//! cargo run --bin lobby -- server one@127.0.0.1:4371
+//! cargo run --bin lobby -- server two@127.0.0.1:4372
+//! cargo run --bin lobby -- client ann rust
+//! cargo run --bin lobby -- client bob rust
+//!     in four terminals; type a line into a client, and end it with Ctrl-D
+//! ```
+//!
+//! Stop the server that has printed `opened the room`, and the clients open the room on the other one. Its history is
+//! lost, because it was in the memory of the actor. Make the room an entity if the history must survive.
+//!
+//! A real backend would also stop unused rooms with `ActorContext::stop_after`, and put the listeners of large rooms into
+//! a group. Its users would connect through the HTTP bridge, because each node with the cookie is trusted.
 
-The users of a chat room must meet on one server, and continue on another one if it fails. This program combines four building blocks for that:
-
-- Each room is an [actor](actors.md), whose [name is made at run time](names.md#names-made-at-run-time). The name has one
-  owner, so all users of a room meet on the same server.
-- Each server has a lobby, a [service](services.md) that opens rooms. The lobbies are a group, so the rooms spread over
-  the servers.
-- Each user runs a [client](cluster.md#clients). It [monitors](monitors.md) its room, and opens it again on another
-  server when the room ends.
-
-Create a package with `cargo new chat`, and add the dependencies:
-
-```toml
-[dependencies]
-distribute = { path = "../distribute" } # or { git = "<url>" }
-serde = { version = "1", features = ["derive"] }
-tokio = { version = "1", features = ["macros", "rt-multi-thread", "signal", "sync", "time"] }
-tracing = "0.1"
-tracing-subscriber = "0.3"
-```
-
-This is `src/main.rs`:
-
-```rust
 use std::collections::VecDeque;
 use std::time::Duration;
 
@@ -96,7 +94,7 @@ async fn open_room(node: &Node, room: &str) -> Result<Address<RoomMessage>, Erro
     let spawn = node.spawn(Room::default());
     match spawn.register_with(move |node, mailbox| node.registry().register(own_name, mailbox).close_on_loss()).await {
         Ok(actor) => {
-            tracing::info!(room, "room opened");
+            println!("opened the room {room}");
             Ok(actor.address().clone())
         }
         Err(RegistryError::Taken { .. }) => Ok(node.registry().wait_for(name).await?),
@@ -151,7 +149,6 @@ fn builder(name: &str) -> Result<NodeBuilder, Error> {
 
 #[tokio::main]
 async fn main() -> AnyResult<()> {
-    tracing_subscriber::fmt::init();
     match &std::env::args().skip(1).collect::<Vec<_>>()[..] {
         [role, name] if role == "server" => {
             let node = start_server(builder(name)?).await?;
@@ -165,12 +162,13 @@ async fn main() -> AnyResult<()> {
                 std::io::stdin().lines().map_while(Result::ok).try_for_each(|text| typed.blocking_send(text))
             });
             while let Err(error) = talk(&node, room, nick, &mut input).await {
-                tracing::warn!(%error, "entering the room again");
+                eprintln!("entering the room again: {error}");
                 tokio::time::sleep(Duration::from_secs(1)).await;
             }
             node.shutdown().await;
         }
-        _ => self_test().await?,
+        [] => self_test().await?,
+        _ => return Err("usage: lobby [server NODE | client NICK ROOM]".into()),
     }
     Ok(())
 }
@@ -195,24 +193,3 @@ async fn self_test() -> AnyResult<()> {
     assert!(enter(&bob, "tea").await?.history.is_empty());
     Ok(())
 }
-```
-
-`cargo run` runs the test at the end. For a chat, start each of these commands in its own terminal:
-
-```sh
-cargo run -- server one@127.0.0.1:4371
-cargo run -- server two@127.0.0.1:4372   # a new cluster waits for both seeds
-cargo run -- client ann rust             # type a line; Ctrl-D ends the client
-cargo run -- client bob rust
-```
-
-Stop the server that has logged `room opened`. The clients then open the room on the other server: after a second if you
-press Ctrl-C, or after the server is declared dead if you kill it. The history is lost, because it was in the memory of
-the actor. Make the room an [entity](entities.md) if it must survive.
-
-## Next steps
-
-- For large rooms, let the listeners join a [group](groups.md), which sends a line once to each node.
-- Stop an unused room: add `context: &ActorContext<RoomMessage>` as the first argument of its methods, and call
-  `context.stop_after(duration)` in each of them.
-- Every node has the cookie, and is trusted. Let real users connect through a [bridge](http.md) instead.
