@@ -42,6 +42,7 @@ mod lifecycle;
 mod loopback;
 mod lost_packets;
 mod macros;
+mod manual;
 mod membership;
 mod message_faults;
 mod messages;
