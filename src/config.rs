@@ -100,7 +100,7 @@ pub struct Config {
     pub idle_timeout: Duration,
     /// Maximum size of the body of a message, request or response, in bytes, for sending and receiving. Default 16 MiB.
     ///
-    /// To send larger ones, raise it on both nodes.
+    /// To send larger values, raise it on both nodes. The maximum is 1 GiB, or 511 MiB on a 32-bit system.
     pub max_message_size: usize,
     /// Limit for the memory that peers can make this node use, in bytes. Set it in a container with little memory.
     ///

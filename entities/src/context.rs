@@ -98,6 +98,39 @@ impl EntityContext {
     }
 
     /// Returns the value of this type that was passed to [`Hosting::shared`](crate::Hosting::shared).
+    ///
+    /// Here the hook `activated` uses it to fill a field that is not stored:
+    ///
+    /// ```rust
+    /// use distribute::Message;
+    /// use distribute_entities::{EntityContext, entity};
+    /// use serde::{Deserialize, Serialize};
+    ///
+    /// /// Given to the host with `.shared(Prices { .. })`.
+    /// struct Prices { per_item: u64 }
+    ///
+    /// #[derive(Default, Serialize, Deserialize, Message)]
+    /// #[message(tag = "shop.cart")]
+    /// struct Cart {
+    ///     items: Vec<String>,
+    ///     #[serde(skip)]
+    ///     per_item: u64,
+    /// }
+    ///
+    /// #[entity]
+    /// impl Cart {
+    ///     /// Runs after the state is loaded or created.
+    ///     fn activated(&mut self, context: &EntityContext) -> Result<(), &'static str> {
+    ///         self.per_item = context.shared::<Prices>().ok_or("the host has no prices")?.per_item;
+    ///         Ok(())
+    ///     }
+    ///
+    ///     #[idempotent] // repeated on the next host if this one fails
+    ///     fn items(&self) -> Vec<String> {
+    ///         self.items.clone()
+    ///     }
+    /// }
+    /// ```
     pub fn shared<T: Any>(&self) -> Option<&T> {
         self.environment.values.iter().rev().find_map(|value| value.downcast_ref())
     }
@@ -123,6 +156,13 @@ impl EntityContext {
     /// that must happen.
     ///
     /// The functions of an entity run in their order. They must not block, and may spawn tasks.
+    ///
+    /// ```
+    /// fn add_points(total: &mut u32, context: &distribute_entities::EntityContext, points: u32) {
+    ///     *total += points;
+    ///     context.after_save(move || println!("{points} more points are stored"));
+    /// }
+    /// ```
     pub fn after_save(&self, effect: impl FnOnce() + Send + 'static) {
         lock(&self.after_save).push(Box::new(effect));
     }

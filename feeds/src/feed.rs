@@ -183,6 +183,15 @@ impl<T> fmt::Debug for Feed<T> {
 }
 
 /// Adds feeds to [`Shapes`].
+///
+/// ```rust,no_run
+/// use distribute::message::Shapes;
+/// use distribute_feeds::{Feed, FeedShapes};
+///
+/// const PRICES: Feed<u64> = Feed::new("shop.prices");
+///
+/// Shapes::new().feed(PRICES).check("tests/shapes.txt").unwrap();
+/// ```
 pub trait FeedShapes {
     /// Adds a feed, so that the check finds an incompatible edit of its type, another type, or a new name.
     #[must_use]

@@ -74,6 +74,22 @@ impl<T: Message> Publisher<T> {
     ///
     /// A burst that is larger than the [history](crate::Feed::history_size) overruns even fast subscribers, unless it
     /// flushes in between.
+    ///
+    /// ```rust
+    /// use distribute_feeds::{FeedError, Publisher};
+    ///
+    /// async fn import(prices: &Publisher<u64>, rows: &[(String, u64)]) -> Result<(), FeedError> {
+    ///     for chunk in rows.chunks(10_000) {
+    ///         for (key, price) in chunk {
+    ///             prices.publish(key, price)?;
+    ///         }
+    ///         if let Err(error) = prices.flush().await {
+    ///             eprintln!("continuing without them: {error}");
+    ///         }
+    ///     }
+    ///     Ok(())
+    /// }
+    /// ```
     pub fn flush(&self) -> Flush {
         Flush { raw: self.raw.clone(), number: self.raw.source.newest(), timeout: self.raw.node.config().call_timeout }
     }

@@ -188,6 +188,22 @@ impl<U: Clone + PartialEq + Send + 'static> Bridge<U> {
     ///
     /// The stream is dropped at its first error, when its client disconnects or takes no event for 30 seconds, when its
     /// [credentials](Self::new) end, when the node drains, and when [`serve`](crate::serve) stops.
+    ///
+    /// A streaming call fails after 5 s without a response, unless you turn that limit off:
+    ///
+    /// ```
+    /// use distribute::rpc::StreamSender;
+    /// use distribute_http::{Bridge, Empty, Segment};
+    ///
+    /// #[distribute::service]
+    /// trait Bank {
+    ///     async fn follow(&self, account: String, balances: StreamSender<u32>);
+    /// }
+    ///
+    /// fn add_route(bridge: Bridge<Segment>, bank: BankClient) -> Bridge<Segment> {
+    ///     bridge.events("balance", async move |user, _: Empty| Ok(bank.follow(user.to_string()).idle_timeout(None).await?))
+    /// }
+    /// ```
     #[track_caller]
     pub fn events<H, R, F, S, T, E>(self, name: &str, handler: H) -> Self
     where

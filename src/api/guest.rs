@@ -33,6 +33,8 @@ impl Node {
     /// [`health`](Self::health) reports the cause. The guest never stops trying, and uses a tunnel only if its other
     /// seeds do not respond.
     ///
+    /// You can also give the guest one DNS name with the addresses of all gates, as in `.join("gates.example.com:4371")`.
+    ///
     /// The default settings are [`Config::wan`](crate::Config::wan), with a `ping_interval` of 10 s and a
     /// `liveness_timeout` of 20 s. Change them with [`configure`](NodeBuilder::configure), because
     /// [`config`](NodeBuilder::config) would replace all of them.

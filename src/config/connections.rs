@@ -222,6 +222,9 @@ impl AdmissionConfig {
 pub struct RelayConfig {
     /// Maximum number of bytes per second that this node forwards for one member. Default 4 MiB. Packets beyond the
     /// limit are dropped, and the two nodes adapt to it as to a slow network.
+    ///
+    /// Keep it below the bandwidth of your slowest site. Otherwise one member can fill the network of that site, and delay
+    /// the calls of others.
     pub max_rate_per_member: u64,
     /// Maximum number of bytes per second that this node forwards for all members. Default 32 MiB. With 0, this node
     /// forwards nothing. Nodes that cannot be dialled never do. At the limit, each host gets at least an equal share.

@@ -184,6 +184,38 @@ impl Network {
 
     /// Sets the conditions of all directions without conditions of their own. Datagrams in flight keep the old
     /// conditions.
+    ///
+    /// This test measures the time to join over a lossy path. Each seed gives the same result every time:
+    ///
+    /// ```rust
+    /// use std::time::Duration;
+    ///
+    /// use distribute::{Cookie, Node, sim};
+    ///
+    /// /// Returns the time that a node takes to join over a lossy path.
+    /// #[tokio::main(flavor = "current_thread", start_paused = true)]
+    /// async fn time_to_join(seed: u64) -> Result<Duration, distribute::Error> {
+    ///     let network = sim::Network::new(seed);
+    ///     // Each direction has 20 ms and 1,250,000 bytes per second.
+    ///     network.set_conditions(sim::Conditions::default().latency(Duration::from_millis(20)).bandwidth(1_250_000).loss(0.1));
+    ///     let cookie = Cookie::generate();
+    ///     let node = |host: u8| {
+    ///         Node::member(format!("n@10.0.0.{host}"), cookie.clone()).network(&network.host([10, 0, 0, host]))
+    ///     };
+    ///     let start = tokio::time::Instant::now();
+    ///     let first = node(1).start().await?;
+    ///     let second = node(2).join(first.name()).start().await?;
+    ///     second.ready().await?;
+    ///     Ok(start.elapsed())
+    /// }
+    ///
+    /// fn main() -> Result<(), distribute::Error> { // in a test: #[test]
+    ///     for seed in 0..5 {
+    ///         assert_eq!(time_to_join(seed)?, time_to_join(seed)?, "seed {seed}");
+    ///     }
+    ///     Ok(())
+    /// }
+    /// ```
     pub fn set_conditions(&self, conditions: Conditions) {
         self.lock().networks[self.index].conditions = conditions;
     }
@@ -230,6 +262,23 @@ impl Network {
     /// Drops all datagrams from and to a host, as a firewall does, or lets them pass again. They count as
     /// [`cut`](NetworkStats::cut). Tunnels continue: their TCP connections have the latency and bandwidth of the path, and
     /// each loss delays them by a round trip. Hosts behind a blocked NAT still reach each other.
+    ///
+    /// With a `shop` that listens for tunnels at `10.0.0.1:80`:
+    ///
+    /// ```rust
+    /// use distribute::{Cookie, Node, sim};
+    ///
+    /// # #[cfg(feature = "tunnel")]
+    /// async fn survives_reset(network: &sim::Network, shop: &Node, cookie: Cookie) -> Result<(), distribute::Error> {
+    ///     let laptop = network.host([10, 0, 0, 2]);
+    ///     network.block_udp(laptop.ip(), true); // forces the node into its tunnel
+    ///     let office = Node::member("office@laptop", cookie).network(&laptop).tunnel("ws://10.0.0.1").start().await?;
+    ///     office.ready().await?;
+    ///     network.reset_streams(laptop.ip()); // breaks the tunnel
+    ///     office.ping(shop.name()).await?;
+    ///     Ok(())
+    /// }
+    /// ```
     pub fn block_udp(&self, ip: IpAddr, is_blocked: bool) {
         let mut state = self.lock();
         state.settle_all(Instant::now());

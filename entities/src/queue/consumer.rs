@@ -62,7 +62,7 @@ use crate::key::Key;
 /// moves meanwhile, its next host waits too.
 ///
 /// The grace starts at the last contact between the worker and the section. It is half of the worker's
-/// `liveness_timeout`, by default 5 s, plus a few round trips, plus the time for which the job had already run, up to
+/// `liveness_timeout`, which makes 5 s by default, plus a few round trips, plus the time for which the job had already run, up to
 /// 60 s. That last part counts only for a job that had run for more than a second or two. A younger job is dropped at
 /// once if a host confirms that the worker is cut off from the section.
 ///

@@ -39,6 +39,26 @@ impl<T> Job<T> {
 /// An error of a handler that decides on the next run. `?` converts any other error to an ordinary failed attempt.
 ///
 /// Return it as it is, or in a `Box<dyn Error + Send + Sync>`. A host of 0.1.3 counts each one as an ordinary attempt.
+///
+/// ```rust
+/// use std::time::Duration;
+///
+/// use distribute_entities::{Job, JobError};
+///
+/// async fn fetch(job: Job<String>) -> Result<(), JobError> {
+///     // `?` fails this attempt. A boxed error or a text needs `.map_err(JobError::new)?`.
+///     match status_of(&job.value).await? {
+///         200 => Ok(()),
+///         404 => Err(JobError::permanent("no such page")),            // a dead letter at once
+///         429 => Err(JobError::retry_after(Duration::from_secs(30))), // uses no attempt
+///         status => Err(JobError::new(format!("status {status}"))),   // like `?`
+///     }
+/// }
+///
+/// async fn status_of(_url: &str) -> std::io::Result<u16> {
+///     Ok(200) // your HTTP client
+/// }
+/// ```
 #[derive(Debug)]
 pub struct JobError(Decision);
 

@@ -39,6 +39,9 @@ impl<T: Message> Feed<T> {
     /// of all its guests with one publisher of its member, so subscribers do not see which guest has sent a value. Put
     /// the name of the guest into the key.
     ///
+    /// The gate cannot check a gap that a guest reports, so a malicious guest can cause false gaps for the subscribers of
+    /// its keys.
+    ///
     /// The gate decodes each value, and encodes it again with its own type, which drops unknown fields. So **upgrade
     /// the gates first** when you add a field to the value.
     ///

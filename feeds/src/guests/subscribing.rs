@@ -75,8 +75,8 @@ impl<T> Feed<T> {
     /// # Shutdown
     ///
     /// If the member of the gate has a publisher of this feed when it stops, the gate keeps the subscriptions open, so
-    /// that they still receive the publications of `stopping` hooks. This takes up to 40% of the member's
-    /// `Config::shutdown_timeout`, which is 2 seconds by default. The gate serves no calls in that time.
+    /// that they still receive the publications of `stopping` hooks. By default, this takes up to 2 seconds, which is
+    /// 40% of the member's `Config::shutdown_timeout`. The gate serves no calls in that time.
     ///
     /// # Errors
     /// [`FeedError::Registry`] if it was called before, [`FeedError::HiddenNode`] or [`FeedError::Shutdown`].

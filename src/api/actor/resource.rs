@@ -43,6 +43,17 @@ use crate::util::tasks::spawn_boxed;
 /// # node.shutdown().await;
 /// # Ok(()) }
 /// ```
+///
+/// Here it ends a helper together with the state of the actor that has spawned it:
+///
+/// ```rust
+/// use distribute::actor::Resource;
+/// use distribute::{Actor, ActorRef, Node};
+///
+/// async fn spawn_helper<A: Actor>(node: &Node, helper: A) -> Result<Resource<ActorRef<A::Message>>, distribute::Error> {
+///     Ok(Resource::new(node.spawn(helper).await?, |helper| helper.kill()))
+/// }
+/// ```
 pub struct Resource<T> {
     /// `None` after it is closed.
     held: Option<Held<T>>,

@@ -66,6 +66,11 @@ impl Srv {
     ///
     /// The server also resolves the targets of the records, at most 64 random ones in each round. The hosts in the names
     /// of nodes are still resolved by the system.
+    ///
+    /// ```
+    /// let consul = distribute::discovery::Srv::new("shop.service.consul")?.name_server(([127, 0, 0, 1], 8600).into());
+    /// # Ok::<_, distribute::Error>(())
+    /// ```
     #[must_use]
     pub fn name_server(mut self, address: SocketAddr) -> Self {
         self.name_server = Some(address);

@@ -111,6 +111,22 @@ impl SendAll {
     /// Raise the patience if members may pause for longer and must miss nothing. Use zero if no member may slow the
     /// sender, for example for prices that the next message replaces, or for readers that you do not control. Note that
     /// with zero, a burst that exceeds the capacity of a mailbox also skips a member that reads at full speed.
+    ///
+    /// ```rust
+    /// use std::time::Duration;
+    ///
+    /// use distribute::{Group, Node};
+    ///
+    /// const PRICES: Group<u64> = Group::new("prices");
+    ///
+    /// async fn publish(node: &Node, cents: u64) -> Result<(), distribute::Error> {
+    ///     let report = node.groups().send_all(PRICES, &cents).patience(Duration::ZERO).await?;
+    ///     for (member, reason) in report.skipped() {
+    ///         println!("{member} misses this price: {reason:?}");
+    ///     }
+    ///     Ok(())
+    /// }
+    /// ```
     pub fn patience(mut self, patience: Duration) -> Self {
         self.patience = patience.min(LONGEST);
         self

@@ -122,6 +122,17 @@ impl GateBuilder {
     /// `subPath` in Kubernetes, keeps the old content when the file is replaced. On Linux, the gate warns of such a
     /// mount at its start. Kubernetes updates the other mounts of a ConfigMap with a delay, and limits a ConfigMap to
     /// 1 MiB.
+    ///
+    /// ```rust
+    /// use distribute::guest::Gate;
+    /// use distribute::{Cookie, Node};
+    ///
+    /// /// The caller adds its services, feeds and queues, and then calls `gate.open()`.
+    /// async fn start_gate(member: &Node) -> Result<Gate, distribute::Error> {
+    ///     let builder = member.gate("gate@10.0.0.2:4371", Cookie::load("guests.cookie")?);
+    ///     Ok(builder.revocation_file("revoked.txt").closed().start().await?)
+    /// }
+    /// ```
     pub fn revocation_file(mut self, path: impl Into<PathBuf>) -> Self {
         self.revocation_file = Some(path.into());
         self

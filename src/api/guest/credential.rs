@@ -24,7 +24,8 @@ use crate::transport::tls::guest::GuestKeys;
 /// stolen copy has the same name and permissions as the original, and one [revocation](crate::guest::Revocations) ends
 /// both.
 ///
-/// Only the clock of the gate decides whether a credential has expired, so the clock of the device may be wrong. To
+/// Only the clock of the gate decides whether a credential has expired, so the clock of the device may be wrong. A
+/// tunnel with `wss://` still needs that clock, unless you set `NodeBuilder::ignore_tunnel_certificate_dates`. To
 /// extend a credential before it expires, use [`Gate::renew`](crate::guest::Gate::renew).
 ///
 /// # File format

@@ -71,6 +71,26 @@ impl<R> ReplyTo<R> {
     /// Creates a `ReplyTo` whose replies succeed, but are not sent. `node` is the sender of its message.
     ///
     /// A [broadcast](crate::groups::Groups::send_all) to actors needs it, because each generated message has a `ReplyTo`.
+    ///
+    /// Use it to broadcast a method of a generated actor:
+    ///
+    /// ```rust
+    /// use distribute::{Group, Node, ReplyTo};
+    ///
+    /// struct Board(u64);
+    ///
+    /// #[distribute::actor]
+    /// impl Board {
+    ///     pub fn show(&mut self, cents: u64) {
+    ///         self.0 = cents;
+    ///     }
+    /// }
+    ///
+    /// async fn show_all(node: &Node, boards: Group<BoardMessage>, cents: u64) -> Result<(), distribute::Error> {
+    ///     node.groups().send_all(boards, &BoardMessage::Show { cents, reply_to: ReplyTo::none(node) }).await?;
+    ///     Ok(())
+    /// }
+    /// ```
     pub fn none(node: &crate::Node) -> Self {
         Self::discard(node.shared())
     }

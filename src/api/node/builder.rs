@@ -516,6 +516,9 @@ impl NodeBuilder {
     /// status 200, for its health checks. To share the port of your own HTTP server instead, use
     /// [`Node::serve_tunnel`].
     ///
+    /// The listener does not slow down an address whose handshakes keep failing, because all nodes behind an ingress have
+    /// the same address. Limit the rate of requests in the ingress, and use a generated cookie or certificates.
+    ///
     /// Members that accept connections still need UDP among themselves. On a platform without UDP, let one instance be
     /// the server, and give the others tunnels to it.
     ///

@@ -139,6 +139,18 @@ impl<M> Register<M> {
     ///
     /// Nothing changes if the name has no owner, or another one. The name has an owner at all times during the
     /// transfer. The claim keeps its age, and the metadata is replaced by that of the new owner.
+    ///
+    /// ```rust
+    /// use distribute::error::RegistryError;
+    /// use distribute::{Mailbox, Name, Node};
+    ///
+    /// async fn take_over(node: &Node, name: Name<u64>, orders: &Mailbox<u64>) -> Result<(), RegistryError> {
+    ///     match node.registry().register(name.clone(), orders).await {
+    ///         Err(RegistryError::Taken { owner, .. }) => node.registry().register(name, orders).replace(owner).await.map(drop),
+    ///         registered => registered.map(drop),
+    ///     }
+    /// }
+    /// ```
     #[doc(alias = "re_register_name")]
     pub fn replace(mut self, owner: impl Into<MailboxId>) -> Self {
         self.replacing = Some(owner.into());

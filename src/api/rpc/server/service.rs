@@ -201,6 +201,9 @@ impl Serve {
     }
 
     /// Adds the service to a group, so that calls to the group are balanced over its members.
+    ///
+    /// The node need not be ready for this. Serve before you await [`Node::ready`], so that callers learn of this server as
+    /// early as possible.
     pub fn in_group(mut self, group: Group<()>) -> Self {
         self.group = Some(group);
         self
