@@ -579,7 +579,8 @@ impl Session {
         lane: usize,
         bytes: &mut Vec<u8>,
     ) -> Take<Undeclared> {
-        self.take_with(connection, Lane::Calls(lane), |sending| sending.calls.take_undeclared(lane, bytes))
+        let answered = self.calls.answered(lane);
+        self.take_with(connection, Lane::Calls(lane), |sending| sending.calls.take_undeclared(lane, answered, bytes))
     }
 
     /// Appends the declarations that a call stream lacks. `declared` is the number that it has.

@@ -12,9 +12,6 @@ pub(super) const MAX_STREAMS: usize = 16;
 /// Number of round trips after a write in which its repetition may still hold up the stream.
 const REPAIR_ROUND_TRIPS: u32 = 3;
 
-/// Duration of a [pause](Spread::pause) in round trips. It covers several repetitions of a packet.
-const PAUSE_ROUND_TRIPS: u32 = 8;
-
 /// Each stream repeats the declarations of the session. On new streams, they may take this number of bytes, and this part
 /// of the bytes of the calls, so that they do not fill a slow path.
 const FREE_DECLARATIONS: u64 = 2048;
@@ -44,7 +41,6 @@ pub(super) struct Spread<S> {
     /// In the order of their last writes.
     streams: VecDeque<Stream<S>>,
     last_write: Option<Instant>,
-    paused_until: Option<Instant>,
     /// Bytes of calls that have not paid for declarations yet.
     savings: u64,
     /// Whether two writes were in flight together since [`take_idle`](Self::take_idle).
@@ -54,7 +50,7 @@ pub(super) struct Spread<S> {
 impl<S> Spread<S> {
     pub(super) fn new() -> Self {
         let savings = FREE_DECLARATIONS * DECLARATION_DIVISOR;
-        Self { streams: VecDeque::new(), last_write: None, paused_until: None, savings, has_overlapped: false }
+        Self { streams: VecDeque::new(), last_write: None, savings, has_overlapped: false }
     }
 
     /// Records bytes of calls on any stream of the lane.
@@ -62,17 +58,9 @@ impl<S> Spread<S> {
         self.savings += bytes;
     }
 
-    /// Keeps the next writes on the stream of the lane, behind this one.
-    pub(super) fn pause(&mut self, write: Write) {
-        self.paused_until = Some(write.now + PAUSE_ROUND_TRIPS * write.min_rtt);
-    }
-
     /// Selects the stream for a write. Returns `None` if there is none. `open` must not wait.
     pub(super) fn select(&mut self, write: Write, open: impl FnOnce() -> Option<S>) -> Option<&mut Stream<S>> {
         let Write { now, min_rtt, declarations, max_streams } = write;
-        if self.paused_until.is_some_and(|end| now < end) {
-            return None;
-        }
         let overlaps = self.last_write.is_some_and(|last| now < last + min_rtt);
         self.last_write = Some(now);
         self.has_overlapped |= overlaps;
@@ -123,19 +111,6 @@ mod tests {
     fn number_of_streams_follows_the_overlapping_writes() {
         let streams = [40, 39, 20, 19, 1].map(|interval| run(&mut Spread::new(), interval, 0, Some(())));
         assert_eq!(streams, [0, 4, 6, 7, MAX_STREAMS]);
-    }
-
-    #[test]
-    fn pause_lasts_for_eight_round_trips() {
-        let mut spread = Spread::new();
-        run(&mut spread, 20, 0, Some(()));
-        let now = spread.last_write.unwrap();
-        let write = Write { now, min_rtt: Duration::from_millis(40), declarations: 0, max_streams: MAX_STREAMS };
-        spread.pause(write);
-        for (millis, is_spread) in [(319, false), (320, true)] {
-            let later = Write { now: now + Duration::from_millis(millis), ..write };
-            assert_eq!(spread.select(later, || None).is_some(), is_spread);
-        }
     }
 
     #[test]

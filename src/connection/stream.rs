@@ -186,9 +186,6 @@ impl LaneStream {
         // A backlog stays on one stream, where it takes turns with other transfers.
         let may_spread = order == Order::Independent && lane < short_lanes && self.bytes.len() <= MAX_LIGHT_WRITE;
         let write = Write { now: now(), min_rtt, declarations, max_streams: spread::MAX_STREAMS / short_lanes };
-        if order == Order::Leading {
-            self.spread.pause(write);
-        }
         let mut head = Vec::new();
         let open = || {
             let sender = connection.connection.try_open(StreamKind::Calls)?;

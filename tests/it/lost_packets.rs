@@ -107,6 +107,37 @@ async fn call_stays_behind_a_cast() {
     }
 }
 
+/// QUIC repeats the cast with growing delays, so it can arrive long after the path has returned.
+#[tokio::test(start_paused = true)]
+async fn call_stays_behind_a_cast_that_falls_into_a_gap() {
+    const SWAP: Method<u64, u64> = Method::new("swap");
+    let world = World::new(kit::test_env::seeds(1..2).start);
+    let path = Conditions::default().latency(millis(5));
+    world.network.set_conditions(path.clone().loss(0.03));
+    let (from, to) = world.pair_without_probes().await;
+    let value = AtomicU64::new(0);
+    to.handle_inline(SWAP, move |n| value.swap(n, Ordering::Relaxed)).unwrap();
+    to.handle(ECHO, |n| async move { n }).unwrap();
+    for (n, gap) in (1..).zip([100, 150, 400, 1500].map(millis)) {
+        // These calls open the further streams.
+        start_calls(&from, &to).await.join_all().await;
+        world.network.set_conditions(path.clone().loss(1.0));
+        from.call(to.name(), SWAP, n).cast().await.unwrap();
+        sleep(gap).await;
+        world.network.set_conditions(path.clone());
+        sleep(millis(10)).await;
+        assert_eq!(from.call(to.name(), SWAP, 0).await, Ok(n), "gap of {gap:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn calls_stop_waiting_for_each_other_when_a_cast_has_arrived() {
+    let (_world, from, to) = lossy_pair().await;
+    from.call(to.name(), ECHO, 0).cast().await.unwrap();
+    let latencies = start_calls(&from, &to).await.join_all().await;
+    assert!(percent_late(&latencies, RTT) < 15);
+}
+
 /// Sends messages to a number of mailboxes in turn, and returns the percentage of the late ones.
 async fn late_messages(mailboxes: usize) -> usize {
     let (_world, from, to) = lossy_pair().await;

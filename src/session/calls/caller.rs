@@ -64,7 +64,8 @@ impl Calls<'_> {
         request: OutgoingRequest<'_>,
     ) -> Result<PendingResponse, RequestError> {
         let (done, response) = oneshot::channel();
-        let (id, _wanted) = self.start(room, PendingCall::Unary(done), request, ResponseMode::Unary)?;
+        let call = PendingCall::Unary { done, size: room.size };
+        let (id, _wanted) = self.start(room, call, request, ResponseMode::Unary)?;
         Ok(PendingResponse { session: self.session.clone(), id, response, is_over: false, _wanted })
     }
 
@@ -190,7 +191,10 @@ impl Calls<'_> {
         let call = lock(&self.state.outgoing).complete(id);
         let handled = match (call, outcome) {
             (None, _) => return Ok(false),
-            (Some(PendingCall::Unary(done)), outcome) => {
+            (Some(PendingCall::Unary { done, size }), outcome) => {
+                if size == Size::Short {
+                    self.state.on_short_request_answered(id);
+                }
                 self.state.closed(1);
                 completed.push(CompletedCall { done, outcome }.into());
                 Ok(())

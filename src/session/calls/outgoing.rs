@@ -6,6 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use tokio::sync::oneshot;
 
+use super::buffer::Size;
 use super::items::{CallEnd, CallerItems};
 use crate::id::BySerial;
 use crate::wire::{CallSchema, CloseCode};
@@ -41,7 +42,11 @@ pub(crate) enum RequestError {
 
 #[derive(Debug)]
 pub(super) enum PendingCall {
-    Unary(oneshot::Sender<CallOutcome>),
+    /// `size` is that of the request.
+    Unary {
+        done: oneshot::Sender<CallOutcome>,
+        size: Size,
+    },
     Items(CallerItems),
 }
 
@@ -49,7 +54,7 @@ impl PendingCall {
     /// Ends the call, because its session has ended.
     pub(super) fn cut(self, end: CallEnd) {
         match self {
-            Self::Unary(done) => drop(done.send(CallOutcome::Ended(end))),
+            Self::Unary { done, .. } => drop(done.send(CallOutcome::Ended(end))),
             Self::Items(items) => {
                 items.responses.cut(end);
                 items.stop_requests();
@@ -85,7 +90,7 @@ impl OutgoingCalls {
         }
         let pending = match &call {
             PendingCall::Items(items) => self.streams[items.account as usize],
-            PendingCall::Unary(_) => self.waiting.len() - self.streams(),
+            PendingCall::Unary { .. } => self.waiting.len() - self.streams(),
         };
         if pending >= max {
             return Err(RequestError::Overloaded);
@@ -117,7 +122,7 @@ impl OutgoingCalls {
     pub(super) fn items(&self, id: u64) -> Result<Option<CallerItems>, CloseCode> {
         match self.waiting.get(&id) {
             Some(PendingCall::Items(items)) => Ok(Some(items.clone())),
-            Some(PendingCall::Unary(_)) => Err(CloseCode::PROTOCOL_VIOLATION),
+            Some(PendingCall::Unary { .. }) => Err(CloseCode::PROTOCOL_VIOLATION),
             None => Ok(None),
         }
     }
@@ -137,7 +142,7 @@ mod tests {
     use crate::session::handlers::Account;
 
     fn unary() -> PendingCall {
-        PendingCall::Unary(oneshot::channel().0)
+        PendingCall::Unary { done: oneshot::channel().0, size: Size::Short }
     }
 
     fn streaming() -> PendingCall {

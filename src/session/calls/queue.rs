@@ -43,9 +43,13 @@ struct SmallFrames {
     withdrawn: usize,
     /// Whether the writer has been notified of the frames.
     is_announced: bool,
-    has_had_requests: bool,
-    /// Strictest order since [`CallQueue::take_undeclared`]. A cast from before the first loss may still be on its way.
+    /// Strictest order since [`CallQueue::take_undeclared`].
     order: Order,
+    /// Highest id among all requests so far.
+    last_request: u64,
+    /// `last_request` at the time of the last [leading](Order::Leading) frame. A request with a higher id follows that frame
+    /// on the stream, so its response proves that the frame has arrived.
+    leading: Option<u64>,
 }
 
 /// Whether frames must stay on the stream of their lane.
@@ -55,7 +59,8 @@ pub(crate) enum Order {
     #[default]
     Independent,
     Kept,
-    /// Casts and cancels. Their sender cannot wait for their effect, so its next calls stay behind them too.
+    /// Casts and cancels. Their sender cannot wait for their effect, so all later frames stay behind them too, until
+    /// the peer has answered a later request. QUIC may need any time to repeat a lost packet, so no timer can replace that.
     Leading,
 }
 
@@ -123,6 +128,11 @@ impl SmallFrames {
     }
 }
 
+/// Returns the lane for the short frames of a call, among this number of lanes.
+pub(super) fn short_lane(key: u64, lanes: usize) -> usize {
+    (key % lanes as u64) as usize
+}
+
 impl CallQueue {
     /// Creates a queue with `lanes` lanes for short frames, and one for medium ones.
     pub(crate) fn new(lanes: usize, schemas: SentSchemas) -> Self {
@@ -134,13 +144,13 @@ impl CallQueue {
     /// connection, unless they are [independent](Order::Independent).
     pub(super) fn lane_of(&self, key: u64, size: Size) -> usize {
         let last = self.lanes.len() - 1;
-        if size == Size::Medium { last } else { (key % last as u64) as usize }
+        if size == Size::Medium { last } else { short_lane(key, last) }
     }
 
     /// Returns the other lanes on which a request could overtake the cancel of a call.
     pub(super) fn lanes_for_copies(&self, id: u64) -> Vec<usize> {
         let own = self.lane_of(id, Size::Short);
-        let needs_copy = |frames: &SmallFrames| frames.has_had_requests && frames.unmetered < MAX_COPIES_SIZE;
+        let needs_copy = |frames: &SmallFrames| frames.last_request > 0 && frames.unmetered < MAX_COPIES_SIZE;
         (0..self.lanes.len()).filter(|lane| *lane != own && needs_copy(&self.lanes[*lane])).collect()
     }
 
@@ -162,10 +172,13 @@ impl CallQueue {
         frames.cost += cost;
         frames.unmetered += if cost == 0 { frames.bytes.len() - start } else { 0 };
         if let Some(id) = request {
-            frames.has_had_requests = true;
+            frames.last_request = frames.last_request.max(id);
             // Ids are assigned under another lock, so a request may follow a few later ones.
             let at = frames.requests.iter().rposition(|earlier| earlier.id < id).map_or(0, |at| at + 1);
             frames.requests.insert(at, Request { id, at: start..frames.bytes.len(), cost: Some(cost) });
+        }
+        if order == Order::Leading {
+            frames.leading = Some(frames.last_request);
         }
         frames.is_announced = start > 0 && frames.is_announced || announce();
     }
@@ -224,11 +237,16 @@ impl CallQueue {
         Some(std::mem::take(&mut frames.cost))
     }
 
-    /// Like [`take`](Self::take), for a writer that selects the stream afterwards.
-    pub(crate) fn take_undeclared(&mut self, lane: usize, bytes: &mut Vec<u8>) -> Option<Undeclared> {
+    /// Like [`take`](Self::take), for a writer that selects the stream afterwards. `answered` is the highest id among the
+    /// short requests of the lane that the peer has answered.
+    pub(crate) fn take_undeclared(&mut self, lane: usize, answered: u64, bytes: &mut Vec<u8>) -> Option<Undeclared> {
         let mut all = usize::MAX;
         let cost = self.take(lane, &mut all, bytes)?;
-        let order = std::mem::take(&mut self.lanes[lane].order);
+        let frames = &mut self.lanes[lane];
+        let mut order = std::mem::take(&mut frames.order);
+        if frames.leading.is_some_and(|last_request| answered <= last_request) {
+            order = Order::Leading;
+        }
         Some(Undeclared { cost, order, declarations: self.schemas.size })
     }
 
@@ -280,6 +298,24 @@ mod tests {
             Order::Kept
         };
         queue.push(0, 1, is_request.then_some(id), put, || true);
+    }
+
+    #[test]
+    fn frames_stay_behind_a_cast_until_a_later_request_is_answered() {
+        let mut queue = CallQueue::new(1, SentSchemas::new(true, false));
+        let mut write = |id, order, answered| {
+            let put = |_: &mut SentSchemas, bytes: &mut Vec<u8>| {
+                bytes.push(0);
+                order
+            };
+            queue.push(0, 1, Some(id), put, || true);
+            queue.take_undeclared(0, answered, &mut Vec::new()).unwrap().order
+        };
+        // Two threads have queued these frames in another order than that of their ids.
+        assert_eq!(write(2, Order::Independent, 0), Order::Independent);
+        assert_eq!(write(1, Order::Leading, 0), Order::Leading);
+        assert_eq!(write(3, Order::Independent, 2), Order::Leading);
+        assert_eq!(write(4, Order::Independent, 3), Order::Independent);
     }
 
     #[test]
