@@ -28,7 +28,8 @@ pub struct ConnectionConfig {
     #[serde(with = "duration")]
     pub max_backoff: Duration,
     /// Time without data from the peer after which a ping is sent, while something is outstanding on the connection.
-    /// Default 3 s. An unanswered ping is repeated at a sixth of this interval.
+    /// Default 3 s. While a pong or an acknowledgement is overdue, pings are six times as frequent. A connection therefore
+    /// resumes within about half a second after an outage, by default.
     #[serde(with = "duration")]
     pub ping_interval: Duration,
     /// Interval of pings between a node that cannot be dialled and its relays. Default 20 s. The node closes its other

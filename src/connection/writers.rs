@@ -134,6 +134,7 @@ pub(super) async fn write_datagrams(driver: Arc<ConnectionDriver>) {
             driver.packets.datagram_queued().await;
             continue;
         };
+        driver.connection.allow_packet_in_outage();
         let sending = driver.connection.send_datagram_wait(datagram.packet.clone());
         tokio::pin!(sending);
         let sent = loop {

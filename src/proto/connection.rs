@@ -17,7 +17,7 @@ use crate::wire::CloseCode;
 pub(crate) struct Timeouts {
     /// Time without a packet from the peer, while something is outstanding, before a ping is sent.
     pub(crate) ping_interval: Duration,
-    /// Interval at which an unanswered ping is repeated.
+    /// Interval of the pings while a ping is unanswered, or an acknowledgement is overdue.
     pub(crate) ping_retry_interval: Duration,
     /// Time without a packet from the peer after which the connection counts as lost.
     pub(crate) liveness_timeout: Duration,
@@ -68,6 +68,8 @@ pub(crate) struct ConnectionTimers {
     ping_seq: u64,
     has_written_since_ping: bool,
     last_ping: Option<Instant>,
+    /// Time at which QUIC should receive its next acknowledgement, if it waits for one.
+    ack_due: Option<Instant>,
     last_packet: Instant,
     /// Time at which data of the session last arrived.
     last_received: Option<Instant>,
@@ -97,6 +99,7 @@ impl ConnectionTimers {
             ping_seq: 0,
             has_written_since_ping: false,
             last_ping: None,
+            ack_due: None,
             last_packet: now,
             last_received: None,
             last_used: now,
@@ -139,9 +142,15 @@ impl ConnectionTimers {
         self.last_packet = self.last_packet.max(now);
     }
 
+    /// Sets the time at which QUIC should receive its next acknowledgement, if it waits for one.
+    pub(crate) fn expect_ack(&mut self, due: Option<Instant>) {
+        self.ack_due = due;
+    }
+
     /// Lets a packet replace the next ping. Only for open calls: they need no pong, and the peer keeps the connection for them.
     pub(crate) fn postpone_ping(&mut self, now: Instant) {
-        if !self.has_written_since_ping && !self.is_stopping() {
+        let is_ack_overdue = self.ack_due.is_some_and(|due| due < now);
+        if !self.has_written_since_ping && !is_ack_overdue && !self.is_stopping() {
             self.last_ping = self.last_ping.max(Some(now));
         }
     }
@@ -252,15 +261,18 @@ impl ConnectionTimers {
         }
     }
 
-    /// Returns the time of the next ping. Unanswered pings are repeated at a short interval, so that a healed path is
-    /// noticed at once, although QUIC's own probes have backed off.
+    /// Returns the time of the next ping. While a pong or an acknowledgement is missing, pings follow at a short interval,
+    /// so that a healed path is noticed at once, although QUIC's own probes have backed off.
     fn next_ping_at(&self, since: Instant) -> Instant {
         let last_response = self.last_packet.max(since);
-        match self.last_ping {
+        let regular = match self.last_ping {
             Some(last_ping) if last_ping > last_response => last_ping + self.timeouts.ping_retry_interval,
             Some(last_ping) => last_ping.max(since) + self.timeouts.ping_interval,
             None => since + self.timeouts.ping_interval,
-        }
+        };
+        let Some(ack_due) = self.ack_due else { return regular };
+        let last_attempt = self.last_ping.map_or(ack_due, |last_ping| last_ping.max(ack_due));
+        regular.min(last_attempt + self.timeouts.ping_retry_interval)
     }
 
     fn lost_at(&self, since: Instant) -> Instant {
@@ -331,6 +343,22 @@ mod tests {
         assert_eq!(connection.handle_timeout(t0 + secs(110)), vec![Output::FinishStreams]);
         connection.received(t0 + secs(111));
         assert_eq!(connection.last_received(), Some(t0 + secs(111)));
+    }
+
+    #[test]
+    fn overdue_acknowledgement_causes_pings_although_packets_of_the_peer_arrive() {
+        let t0 = Instant::now();
+        let at = |millis| t0 + Duration::from_millis(millis);
+        let mut connection = ConnectionTimers::new(TIMEOUTS, t0);
+        connection.on_write(t0);
+        connection.expect_ack(Some(at(40)));
+        assert_eq!(connection.handle_timeout(at(539)), vec![]);
+        assert_eq!(connection.handle_timeout(at(540)), vec![Output::SendPing { seq: 1 }]);
+        connection.on_packet(at(600));
+        connection.postpone_ping(at(600));
+        assert_eq!(connection.poll_timeout(), Some(at(1040)));
+        connection.expect_ack(None);
+        assert_eq!(connection.poll_timeout(), Some(at(3540)));
     }
 
     #[test]

@@ -127,6 +127,21 @@ impl Connection {
         lock(&self.congestion.acks).silent_since()
     }
 
+    /// Returns the time at which the next acknowledgement is expected, if a write to a stream waits for one.
+    pub(crate) fn next_ack_due(&self) -> Option<Instant> {
+        lock(&self.congestion.acks).next_due()
+    }
+
+    /// Lets one packet exceed the congestion window if an acknowledgement is overdue. Call this before a ping or a datagram.
+    ///
+    /// In an outage, the lost packets of a transfer fill the window. QUIC then sends only at doubling intervals, so it would
+    /// notice seconds too late that the path has returned.
+    pub(crate) fn allow_packet_in_outage(&self) {
+        if self.next_ack_due().is_some_and(|due| due < now()) {
+            self.congestion.has_extra_packet.store(true, Ordering::Relaxed);
+        }
+    }
+
     /// Returns the time for which the path has lost all or most of the data.
     pub(crate) fn failure_duration(&self, now: Instant) -> Option<Duration> {
         let acks = lock(&self.congestion.acks);

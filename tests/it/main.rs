@@ -51,6 +51,7 @@ mod mixed;
 mod monitors;
 mod nat;
 mod observe;
+mod outages;
 mod partial_results;
 #[cfg(feature = "slow")]
 mod partitions;

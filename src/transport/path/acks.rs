@@ -75,10 +75,16 @@ impl Acks {
         }
     }
 
-    pub(crate) fn on_ack(&mut self, ack: Ack) {
+    /// `in_flight` are the bytes that still wait for an acknowledgement. They count as a write, because QUIC can send the
+    /// data of a transfer long after it has accepted it.
+    pub(crate) fn on_ack(&mut self, ack: Ack, in_flight: u64) {
         let sent = self.newest.map_or(ack.sent, |newest| newest.sent.max(ack.sent));
         self.newest = Some(Ack { sent, ..ack });
-        self.unacknowledged.take_if(|(_, last)| *last <= sent);
+        if in_flight > 0 {
+            self.unacknowledged.get_or_insert((sent, sent));
+        } else {
+            self.unacknowledged.take_if(|(_, last)| *last <= sent);
+        }
     }
 
     /// Records that no packet waits for an acknowledgement. quinn reports no [`Ack`] while it validates a new address.
@@ -101,6 +107,12 @@ impl Acks {
     pub(crate) fn silent_since(&self) -> Option<Instant> {
         let (first, _) = self.unacknowledged?;
         Some(self.newest.map_or(first, |ack| first.max(ack.received)))
+    }
+
+    /// Returns the time at which the next acknowledgement is expected, if a write waits for one.
+    pub(crate) fn next_due(&self) -> Option<Instant> {
+        let (first, _) = self.unacknowledged?;
+        Some(first.max(self.last_due()?) + self.newest?.rtt)
     }
 
     /// Returns the arrival of the last acknowledgement, if its packet has taken at least this time.
@@ -136,7 +148,7 @@ mod tests {
         let at = move |millis| start + Duration::from_millis(millis);
         let ack = move |sent, received| Ack { sent: at(sent), received: at(received), rtt: Duration::from_millis(5) };
         let mut acks = Acks::default();
-        acks.on_ack(ack(0, 5));
+        acks.on_ack(ack(0, 5), 0);
         (acks, at, ack)
     }
 
@@ -147,7 +159,7 @@ mod tests {
         acks.on_write(at(1000));
         acks.on_write(at(1080));
         assert_eq!([1089, 1090].map(|now| acks.delivery(at(now))), [Delivery::WorksUntil(at(1090)), Delivery::Stalled]);
-        acks.on_ack(ack(1080, 1400));
+        acks.on_ack(ack(1080, 1400), 0);
         assert_eq!([1400, 1490].map(|now| acks.delivery(at(now))), [Delivery::WorksUntil(at(1490)), Delivery::Quiet]);
     }
 
@@ -156,14 +168,29 @@ mod tests {
         let (mut acks, at, ack) = path();
         acks.on_write(at(1000));
         acks.on_write(at(1003));
-        acks.on_ack(ack(1000, 1005));
+        acks.on_ack(ack(1000, 1005), 0);
         assert_eq!([1094, 1095].map(|now| acks.delivery(at(now))), [Delivery::WorksUntil(at(1095)), Delivery::Stalled]);
+    }
+
+    #[test]
+    fn path_stalls_if_the_rest_of_a_long_write_is_not_acknowledged() {
+        let (mut acks, at, ack) = path();
+        acks.on_ack(ack(1500, 1505), 1200);
+        assert_eq!(acks.next_due(), Some(at(1510)));
+        assert_eq!(acks.delivery(at(1595)), Delivery::Stalled);
+    }
+
+    #[test]
+    fn acknowledgement_from_before_an_outage_does_not_postpone_the_next_one() {
+        let (mut acks, at, ack) = path();
+        acks.on_ack(ack(1000, 3000), 1200);
+        assert_eq!(acks.next_due(), Some(at(1010)));
     }
 
     #[test]
     fn write_that_is_recorded_after_its_acknowledgement_causes_no_stall() {
         let (mut acks, at, ack) = path();
-        acks.on_ack(ack(1001, 1006));
+        acks.on_ack(ack(1001, 1006), 0);
         acks.on_write(at(1000));
         assert_eq!(acks.delivery(at(2000)), Delivery::Quiet);
     }

@@ -90,6 +90,8 @@ pub(crate) struct Congestion {
     lossy_rtt: AtomicU64,
     /// Whether a short call was written in the current round.
     pub(crate) has_call: AtomicBool,
+    /// Whether the next packet may exceed the window.
+    pub(crate) has_extra_packet: AtomicBool,
     buffer_size: AtomicU64,
     /// Budget for the send buffer beyond [`UNMETERED_BUFFER`]. The controller returns it when the buffer is empty.
     pub(crate) buffer_memory: Mutex<Option<MemoryShare>>,
@@ -97,8 +99,18 @@ pub(crate) struct Congestion {
 
 impl Congestion {
     pub(crate) fn new(algorithm: Algorithm, ack_rate: AckRate, mtus: Option<MtuRecorder>) -> Arc<Self> {
-        let (acks, lossy, lossy_rtt, has_call, buffer_size, buffer_memory) = Default::default();
-        Arc::new(Self { algorithm, ack_rate, mtus, acks, lossy, lossy_rtt, has_call, buffer_size, buffer_memory })
+        Arc::new(Self {
+            algorithm,
+            ack_rate,
+            mtus,
+            acks: Mutex::default(),
+            lossy: Notify::new(),
+            lossy_rtt: AtomicU64::new(0),
+            has_call: AtomicBool::new(false),
+            has_extra_packet: AtomicBool::new(false),
+            buffer_size: AtomicU64::new(0),
+            buffer_memory: Mutex::default(),
+        })
     }
 
     /// Returns the minimum round trip of a long path that has lost a packet.
@@ -139,6 +151,8 @@ struct Cubic {
     ceiling: u64,
     /// Acknowledged in the last round.
     delivered: u64,
+    /// Sent and neither acknowledged nor lost. Until the next ACK frame, it includes packets that need no acknowledgement.
+    in_flight: u64,
     /// Smoothed round trip.
     rtt: Duration,
     min_rtt: Duration,
@@ -164,6 +178,7 @@ impl Cubic {
             limit,
             ceiling,
             delivered: 0,
+            in_flight: 0,
             rtt: Duration::ZERO,
             min_rtt: Duration::ZERO,
             batch: None,
@@ -242,6 +257,8 @@ impl Cubic {
 impl Controller for Cubic {
     fn on_sent(&mut self, now: Instant, bytes: u64, last_packet_number: u64) {
         self.cubic.on_sent(now, bytes, last_packet_number);
+        self.in_flight += bytes;
+        self.shared.has_extra_packet.store(false, Ordering::Relaxed);
     }
 
     fn on_ack(&mut self, now: Instant, sent: Instant, bytes: u64, app_limited: bool, rtt: &RttEstimator) {
@@ -261,10 +278,11 @@ impl Controller for Cubic {
 
     fn on_end_acks(&mut self, now: Instant, in_flight: u64, app_limited: bool, largest: Option<u64>) {
         self.cubic.on_end_acks(now, in_flight, app_limited, largest);
+        self.in_flight = in_flight;
         match self.batch.take() {
             Some((ack, min_rtt)) => {
                 let mut acks = lock(&self.shared.acks);
-                acks.on_ack(ack);
+                acks.on_ack(ack, in_flight);
                 acks.losses.on_acknowledged(std::mem::take(&mut self.batch_size), in_flight);
                 drop(acks);
                 self.floor.on_ack_frame(now.saturating_duration_since(ack.sent));
@@ -284,6 +302,7 @@ impl Controller for Cubic {
 
     fn on_congestion_event(&mut self, now: Instant, sent: Instant, is_persistent: bool, lost_bytes: u64) {
         self.cubic.on_congestion_event(now, sent, is_persistent, lost_bytes);
+        self.in_flight = self.in_flight.saturating_sub(lost_bytes);
         self.floor.on_congestion(now, sent, lost_bytes);
         if is_persistent {
             self.floor.limit_to(2 * u64::from(self.mtu));
@@ -309,7 +328,12 @@ impl Controller for Cubic {
 
     fn window(&self) -> u64 {
         let minimum = self.min_packets() * u64::from(self.mtu);
-        self.cubic.window().max(self.floor()).min(self.queue_limit()).max(minimum).min(self.limit)
+        let window = self.cubic.window().max(self.floor()).min(self.queue_limit()).max(minimum).min(self.limit);
+        if self.shared.has_extra_packet.load(Ordering::Relaxed) {
+            // quinn sends a packet only if the data in flight then stays below the window.
+            return window.max(self.in_flight + u64::from(self.mtu) + 1);
+        }
+        window
     }
 
     fn metrics(&self) -> ControllerMetrics {
