@@ -9,6 +9,7 @@ pub(crate) mod presence;
 pub(crate) mod reach;
 pub(crate) mod stats;
 mod stop;
+pub(crate) mod subscriptions;
 
 use self::credential::GuestCredential;
 use crate::api::node::builder::NodeBuilder;

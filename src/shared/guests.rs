@@ -19,7 +19,7 @@ use crate::id::NodeName;
 use crate::identity::Cookie;
 use crate::identity::guest::{Grant, Revocations, Timestamp};
 use crate::proto::guest;
-use crate::proto::guest::impairment::Impairment;
+use crate::proto::guest::impairment::{Impairment, Subscriptions};
 use crate::proto::guest::quotas::{Quotas, Rate};
 use crate::session::Session;
 use crate::transport::{Connection, Network};
@@ -154,13 +154,31 @@ pub(crate) struct Uplink {
     /// A connection after its TLS handshake, which the next dial of that name takes.
     pub(crate) dialled: Mutex<Option<(NodeName, Connection)>>,
     pub(crate) credential_changed: Notify,
+    /// Notified when [`should_leave`](Self::should_leave) may have changed.
     pub(crate) impairment_changed: Notify,
+    subscriptions: Mutex<Subscriptions>,
 }
 
 impl Uplink {
     /// Returns the impairment of the present gate, or 0 without one.
     pub(crate) fn impairment(&self) -> u8 {
         self.status.borrow().open_session().map_or(0, |session| session.gate_impairment.load(Ordering::Relaxed))
+    }
+
+    /// Returns whether the guest should search for a better gate.
+    pub(crate) fn should_leave(&self) -> bool {
+        let impairment = self.impairment();
+        lock(&self.subscriptions).should_leave(impairment)
+    }
+
+    pub(crate) fn change_subscriptions(&self, change: impl FnOnce(&mut Subscriptions)) {
+        let impairment = self.impairment();
+        let mut subscriptions = lock(&self.subscriptions);
+        let before = subscriptions.should_leave(impairment);
+        change(&mut subscriptions);
+        if subscriptions.should_leave(impairment) != before {
+            self.impairment_changed.notify_one();
+        }
     }
 }
 

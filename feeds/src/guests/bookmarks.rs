@@ -20,6 +20,8 @@ pub(super) struct Bookmarks {
     /// Start of the subscription. `None` if it cannot resume.
     pub(super) began: Option<Instant>,
     open: BTreeMap<MailboxId, Mark>,
+    /// Number of the open publishers that are interrupted.
+    interrupted: usize,
     /// The oldest one is first.
     ended: VecDeque<(MailboxId, Cursor)>,
 }
@@ -40,10 +42,15 @@ impl Bookmarks {
         self.open.get(publisher).is_some_and(|mark| mark.interrupted_at.is_some())
     }
 
+    /// Returns whether the gate reaches all publishers, or `None` if there are none.
+    pub(super) fn is_current(&self) -> Option<bool> {
+        (!self.open.is_empty()).then_some(self.interrupted == 0)
+    }
+
     /// Forgets all places, because a gate has started the subscription again.
     pub(super) fn restart(&mut self, began: Option<Instant>, publishers: &[MailboxId]) {
         let open = publishers.iter().map(|publisher| (publisher.clone(), Mark::default())).collect();
-        *self = Self { began, open, ended: VecDeque::new() };
+        *self = Self { began, open, interrupted: 0, ended: VecDeque::new() };
     }
 
     pub(super) fn on_item(&mut self, publisher: &MailboxId, number: Option<u64>, content: &Content) {
@@ -52,6 +59,7 @@ impl Bookmarks {
             let cursor = at.and_then(|at| self.ended.remove(at)).map(|(_, cursor)| cursor);
             Mark { cursor, interrupted_at: None }
         });
+        let was_interrupted = mark.interrupted_at.is_some();
         if let Some(number) = number {
             mark.cursor.get_or_insert_default().after = number;
         }
@@ -61,6 +69,8 @@ impl Bookmarks {
             Content::Ended => self.end(publisher),
             _ => mark.interrupted_at = None,
         }
+        self.interrupted += usize::from(self.is_interrupted(publisher));
+        self.interrupted -= usize::from(was_interrupted);
     }
 
     fn end(&mut self, publisher: &MailboxId) {

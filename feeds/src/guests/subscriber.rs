@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use distribute::__companion::max_message_size;
+use distribute::__companion::{GuestSubscription, max_message_size};
 use distribute::guest::GATE;
 use distribute::message::Envelope;
 use distribute::rpc::{RequestSender, ResponseStream};
@@ -62,7 +62,8 @@ impl GateEvents {
             bookmarks.restart(began, &publishers);
         }
         let (sender, batches) = mpsc::channel(1);
-        let reader = Reader { bookmarks, batch: Vec::new(), sender };
+        let mut reader = Reader { node: node.clone(), bookmarks, batch: Vec::new(), sender, reported: None };
+        reader.report_state();
         Ok((Self { batches, _task: Task::spawn(&node, reader.run(caller, call)) }, publishers))
     }
 
@@ -171,9 +172,11 @@ impl Caller {
 }
 
 struct Reader {
+    node: Node,
     bookmarks: Bookmarks,
     batch: Vec<Arc<Item>>,
     sender: mpsc::Sender<Vec<Arc<Item>>>,
+    reported: Option<GuestSubscription>,
 }
 
 impl Reader {
@@ -190,7 +193,7 @@ impl Reader {
                 Start::Resumed => self.on_resumed(&caller, &opened.publishers),
                 Start::New { began } => {
                     caller.interest.replays = false;
-                    self.on_restarted(&caller.node, &opened.publishers);
+                    self.on_restarted(&opened.publishers);
                     self.bookmarks.restart(began, &opened.publishers);
                 }
             }
@@ -202,7 +205,7 @@ impl Reader {
         let known = self.bookmarks.publishers();
         // No `Interrupted` has shown this outage.
         if known.is_empty() && publishers.is_empty() {
-            self.report_unknown_gap(&caller.node);
+            self.report_unknown_gap();
         }
         // A map keeps the outdated values of each publisher until that has sent its latest ones.
         if caller.interest.is_map {
@@ -211,10 +214,10 @@ impl Reader {
     }
 
     /// The new call starts with the latest values, so each publisher has a gap.
-    fn on_restarted(&mut self, node: &Node, publishers: &[MailboxId]) {
+    fn on_restarted(&mut self, publishers: &[MailboxId]) {
         let publishers = BTreeSet::from_iter(publishers);
         if publishers.is_empty() {
-            self.report_unknown_gap(node);
+            self.report_unknown_gap();
         }
         for publisher in self.bookmarks.publishers().iter().filter(|known| !publishers.contains(known)) {
             self.push(publisher, None, Content::Lost);
@@ -227,8 +230,8 @@ impl Reader {
     }
 
     /// A publisher may have started and ended in between. Each event needs an id.
-    fn report_unknown_gap(&mut self, node: &Node) {
-        let unknown = node.mailbox::<()>().id();
+    fn report_unknown_gap(&mut self) {
+        let unknown = self.node.mailbox::<()>().id();
         self.push(&unknown, None, Content::Reconnected);
         self.push(&unknown, None, Content::Ended);
     }
@@ -291,7 +294,16 @@ impl Reader {
         }
     }
 
+    /// Tells the node whether its gate serves this subscription.
+    fn report_state(&mut self) {
+        let is_current = self.bookmarks.is_current();
+        if is_current != self.reported.as_ref().map(GuestSubscription::is_current) {
+            self.reported = is_current.map(|is_current| GuestSubscription::new(&self.node, is_current));
+        }
+    }
+
     async fn deliver(&mut self) {
+        self.report_state();
         if !self.batch.is_empty() {
             // This task ends with the receiver.
             let _ = self.sender.send(std::mem::take(&mut self.batch)).await;

@@ -227,3 +227,32 @@ async fn reconnect_keeps_the_order_of_unchanged_values() {
     until("the map is current", || prices.is_complete() && prices.get("all/changed") == Some(3)).await;
     assert_eq!(prices.get("all/same"), Some(2));
 }
+
+/// Five members split into two and three. The guest starts at a gate on the smaller side.
+#[tokio::test(start_paused = true)]
+async fn guest_stays_on_the_smaller_side_only_if_all_its_publishers_are_there() {
+    let [large, small] = [0, 1];
+    for (sides, final_side) in [(&[small][..], small), (&[large], large), (&[small, large], large), (&[], large)] {
+        let site = site(5, 2).await;
+        let gates = [0, 1].map(|side| site.gates[side].node().local_addr().ip());
+        site.world.network.cut(SHOP, gates[large]);
+        let guest = till(&site, "a@shop").await;
+        site.world.network.heal_all();
+        let publisher_on = |side: &usize| TICKS.publisher(&site.members[*side]).unwrap();
+        let publishers = Vec::from_iter(sides.iter().map(publisher_on));
+        sleep(secs(1)).await;
+        let mut values = TICKS.subscribe(&guest, "all").await.unwrap().values();
+
+        site.world.network.partition(&[ip(1), ip(3), gates[large]], &[ip(2), gates[small]]);
+        sleep(secs(120)).await;
+        assert_eq!(site.gate_of(&guest).node().local_addr().ip(), gates[final_side], "{sides:?}");
+        for publisher in &publishers {
+            publisher.publish("all", &1).unwrap();
+        }
+        assert_eq!(rest(&mut values).await.contains(&Ok(1)), !sides.is_empty(), "{sides:?}");
+
+        drop(values);
+        sleep(secs(60)).await;
+        assert_eq!(site.gate_of(&guest).node().local_addr().ip(), gates[large], "an idle guest leaves");
+    }
+}

@@ -124,7 +124,7 @@ impl Search {
             tokio::select! {
                 biased;
                 () = uplink.impairment_changed.notified() => {}
-                found = self.search(uplink, Goal::Better { present }), if uplink.impairment() > 0 => return found,
+                found = self.search(uplink, Goal::Better { present }), if uplink.should_leave() => return found,
             }
         }
     }

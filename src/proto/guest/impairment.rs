@@ -67,9 +67,39 @@ impl Impairment {
     }
 }
 
+/// Numbers of the subscriptions of a guest that have a publisher.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Subscriptions {
+    current: usize,
+    interrupted: usize,
+}
+
+impl Subscriptions {
+    pub(crate) fn count(&mut self, is_current: bool) -> &mut usize {
+        if is_current { &mut self.current } else { &mut self.interrupted }
+    }
+
+    /// Returns whether the guest should leave a gate with this impairment. If the gate reaches all publishers, they are on
+    /// the smaller side of a partition too, and a gate on the larger side would not reach them.
+    pub(crate) fn should_leave(self, impairment: u8) -> bool {
+        let is_served = self.current > 0 && self.interrupted == 0;
+        impairment >= FAILING || (impairment > 0 && !is_served)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn guest_stays_at_a_gate_without_a_majority_only_for_current_subscriptions() {
+        let leaves = |current, interrupted| {
+            [0, ALONE, FAILING].map(|impairment| Subscriptions { current, interrupted }.should_leave(impairment))
+        };
+        assert_eq!(leaves(1, 0), [false, false, true]);
+        assert_eq!(leaves(1, 1), [false, true, true]);
+        assert_eq!(leaves(0, 0), [false, true, true]);
+    }
 
     fn reach(known: usize, live: usize) -> Reach {
         Reach { known, live, responding: live, is_ready: true, has_failed_check: false }
