@@ -16,7 +16,7 @@ pub(crate) mod method_stats;
 pub(crate) mod methods;
 pub(crate) mod monitors;
 pub(crate) mod node_queue;
-mod path_faults;
+pub(crate) mod path_faults;
 pub(crate) mod pending_replies;
 pub(crate) mod resolvers;
 pub(crate) mod sessions;
@@ -25,6 +25,7 @@ pub(crate) mod supervisors;
 #[cfg(feature = "tunnel")]
 pub(crate) mod tunnels;
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::AtomicU64;
@@ -141,6 +142,8 @@ pub(crate) struct Shared {
     pub(crate) event_log: EventLog,
     /// Subjects and reasons of the health issues that other crates report.
     pub(crate) stalls: Mutex<Vec<Weak<(String, String)>>>,
+    /// Members that an operation could not dial, and that have had no connection since.
+    pub(crate) unreached: Mutex<BTreeMap<NodeId, path_faults::FailedDial>>,
     pub(crate) counters: CallCounters,
     pub(crate) packets: PacketCounters,
     /// Statistics of the node task, updated after each of its steps.

@@ -28,6 +28,9 @@ impl NodeTask {
                 self.on_no_path(peer);
             }
             PathCommand::Failed { peer, error, is_searching } => {
+                if self.node.is_wanted(&peer) {
+                    self.shared.record_unreached(&peer, error.clone());
+                }
                 self.record_path_failure(&peer, error);
                 self.on_no_path(peer.clone());
                 let _ = is_searching.send(self.node.is_searching(&peer));

@@ -1,12 +1,29 @@
 //! Causes of failed direct dials, for errors, the log and the health.
 
 use std::net::SocketAddr;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use super::Shared;
 use crate::error::ConnectError;
-use crate::id::NodeName;
+use crate::id::{NodeId, NodeName};
 use crate::transport::path::faults::Dialled;
+use crate::util::clock::now;
+use crate::util::sync::lock;
+
+/// Time for which the health names an event that has not happened again.
+pub(crate) const REPORT_TIME: Duration = Duration::from_secs(60);
+
+#[derive(Debug)]
+pub(crate) struct FailedDial {
+    error: ConnectError,
+    at: Instant,
+}
+
+impl FailedDial {
+    fn is_recent(&self) -> bool {
+        now() < self.at + REPORT_TIME
+    }
+}
 
 impl Shared {
     /// Returns the error for a wait for a connection that has ended after `limit`, with the cause if it is known.
@@ -41,6 +58,27 @@ impl Shared {
         if endpoint.faults().blame(**address, dialled) {
             self.event_log.no_direct_path(&peer, error);
         }
+    }
+
+    /// Records that an operation has found no direct path to a member.
+    pub(crate) fn record_unreached(&self, peer: &NodeName, error: ConnectError) {
+        let Some(member) = self.members.member(peer) else { return };
+        let mut unreached = lock(&self.unreached);
+        unreached.retain(|_, dial| dial.is_recent());
+        unreached.insert(member.id, FailedDial { error, at: now() });
+    }
+
+    /// Returns the live members that an operation has needed recently, and that no path has reached since.
+    pub(crate) fn unreached_members(&self) -> Vec<(NodeId, ConnectError)> {
+        let mut recent = Vec::new();
+        for (peer, dial) in &*lock(&self.unreached) {
+            if dial.is_recent() {
+                recent.push((peer.clone(), dial.error.clone()));
+            }
+        }
+        let is_live = |id: &NodeId| self.members.member(id.name()).is_some_and(|it| it.id == *id && it.state.is_live());
+        recent.retain(|(peer, _)| is_live(peer) && !self.is_connected(peer.name()));
+        recent
     }
 
     /// Returns the reported faults of the paths to live members, or of all paths while this node is alone.

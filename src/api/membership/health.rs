@@ -2,13 +2,14 @@
 
 use std::fmt;
 use std::sync::{Arc, Weak};
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
 use crate::control::trust::expires_soon;
 use crate::error::ConnectError;
 use crate::id::NodeId;
 use crate::proto::membership::MemberState;
 use crate::shared::Shared;
+use crate::shared::path_faults::REPORT_TIME;
 use crate::util::sync::lock;
 use crate::views::members::{HealthCheck, Unreachable};
 
@@ -144,6 +145,16 @@ pub enum HealthIssue {
         /// The cause and its remedy.
         error: ConnectError,
     },
+    /// This node has needed a connection to a member that is alive, but reaches it neither directly nor through a relay. A
+    /// relay must have a direct path to both nodes. Check the firewalls and routes between the two hosts. The issue ends
+    /// with the next connection, or a minute after the last attempt.
+    #[non_exhaustive]
+    NoPath {
+        /// The member.
+        peer: NodeId,
+        /// Error of the last direct dial.
+        error: ConnectError,
+    },
     /// The member of this gate, or of the gate of this guest, is cut off from its cluster or from the host of a queue.
     /// Guests move to a better gate if there is one.
     GateCutOff,
@@ -162,6 +173,9 @@ impl fmt::Display for HealthIssue {
             Self::Stalled { subject, reason } => write!(f, "{subject} is waiting: {reason}"),
             Self::Relayed { peer, error } => {
                 write!(f, "{} is reachable only through a relay: {}", peer.name(), error.with_cause())
+            }
+            Self::NoPath { peer, error } => {
+                write!(f, "{} is alive, but no path reaches it: {}", peer.name(), error.with_cause())
             }
             Self::GateCutOff => f.write_str("the member of the gate is cut off from its cluster"),
             Self::Left => f.write_str("the node has left the cluster"),
@@ -186,9 +200,6 @@ impl fmt::Display for HealthIssue {
         }
     }
 }
-
-/// Time for which a dead member is reported as an issue.
-const DEATH_REPORT_TIME: Duration = Duration::from_secs(60);
 
 /// Returns the health of a node. Reads local state and does not wait.
 pub(crate) fn health(shared: &Shared) -> Health {
@@ -221,7 +232,12 @@ pub(crate) fn health(shared: &Shared) -> Health {
     let mut connected_but_dead: Vec<_> =
         sessions.iter().map(|session| &session.peer).filter(is_dead).cloned().collect();
     connected_but_dead.sort();
-    let faults = shared.path_faults().into_iter().map(|(peer, error)| HealthIssue::PathFault { peer, error });
+    let faults = shared.path_faults();
+    let mut unreached = shared.unreached_members();
+    // A fault says more, because it has the cause.
+    unreached.retain(|(peer, _)| faults.iter().all(|(faulty, _)| faulty.as_ref() != Some(peer.name())));
+    let faults = faults.into_iter().map(|(peer, error)| HealthIssue::PathFault { peer, error });
+    let unreached = unreached.into_iter().map(|(peer, error)| HealthIssue::NoPath { peer, error });
     let config = &shared.config.membership;
     let other_issues = [
         expires_soon(&shared.tls).map(|at| HealthIssue::CertificateExpires { at }),
@@ -233,11 +249,11 @@ pub(crate) fn health(shared: &Shared) -> Health {
         session.path_failure().map(|error| HealthIssue::Relayed { peer: session.peer.clone(), error })
     });
     assess(
-        shared.members.health_check(DEATH_REPORT_TIME),
+        shared.members.health_check(REPORT_TIME),
         connected_but_dead,
         shared.members.score(),
         config.max_health_score,
-        other_issues.into_iter().flatten().chain(relayed).chain(stalls(shared)).chain(faults),
+        other_issues.into_iter().flatten().chain(relayed).chain(unreached).chain(stalls(shared)).chain(faults),
     )
 }
 

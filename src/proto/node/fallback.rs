@@ -138,6 +138,11 @@ impl Node {
         }
     }
 
+    /// Returns whether an operation waits for a connection to a peer.
+    pub(crate) fn is_wanted(&self, peer: &NodeName) -> bool {
+        self.fallback.wanted.contains(peer)
+    }
+
     /// Returns whether a relay may still help the operations that wait for a peer.
     pub(crate) fn is_searching(&self, peer: &NodeName) -> bool {
         self.needs_search(peer) && self.membership.can_search(peer)

@@ -103,6 +103,33 @@ async fn only_a_lasting_cut_uses_a_relay_and_replaces_the_connection() {
     }
 }
 
+/// A packet passes only one relay, so most pairs across the two sites have no path.
+#[tokio::test(start_paused = true)]
+async fn needed_member_without_any_path_is_reported() {
+    let world = world(26);
+    let nodes = serve(world.cluster(6).await);
+    world.network.partition(&[1, 2, 3].map(ip), &[4, 5, 6].map(ip));
+    world.network.heal(ip(1), ip(4));
+    sleep(secs(60)).await;
+    let (caller, far) = (&nodes[1], &nodes[4]);
+    let unreached = |node: &Node| {
+        let health = node.health();
+        let issues = health.issues().iter();
+        Vec::from_iter(issues.filter_map(|issue| match issue {
+            HealthIssue::NoPath { peer, .. } => Some(peer.clone()),
+            _ => None,
+        }))
+    };
+    call(caller, &nodes[3], 1).await;
+    assert!(caller.call(far.name(), ECHO, Bytes::new()).timeout(secs(10)).await.is_err());
+    assert_eq!(unreached(caller), [far.id()]);
+    assert_eq!(unreached(&nodes[2]), [], "this node has needed no member");
+
+    world.network.heal_all();
+    until("the issue ends", || unreached(caller).is_empty()).await;
+    call(caller, far, 1).await;
+}
+
 #[tokio::test(start_paused = true)]
 async fn idle_pair_is_reported() {
     for is_cut_at_start in [true, false] {
