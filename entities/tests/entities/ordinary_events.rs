@@ -83,6 +83,7 @@ columns! {
     store_pauses_for_less_than_a_lease: Apart, store_pauses(secs(2));
     store_pauses_for_more_than_a_lease: Apart, store_pauses(secs(8));
 
+    shop_is_offline_for_3_seconds_during_an_upload: Apart, shop_is_offline_during_an_upload(secs(3));
     shop_is_offline_for_5_seconds: Apart, shop_is_offline(secs(5));
     shop_is_offline_for_20_seconds: Apart, shop_is_offline(secs(20));
     shop_is_offline_for_15_minutes: Apart, shop_is_offline(secs(900));

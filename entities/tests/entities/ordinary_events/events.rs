@@ -8,6 +8,7 @@ use distribute::{Bytes, Message};
 use distribute_entities::store::{Fault, StoreOperation, export, import};
 use distribute_entities::{Entities, MemoryStore, Queues, StoreError, queue};
 use futures_util::future::join_all;
+use kit::transfer::{Load, Transfer};
 use kit::{ip, millis, secs};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
@@ -110,6 +111,21 @@ pub(super) async fn store_pauses(site: &Site, time: Duration) -> Expected {
 
 pub(super) async fn shop_is_offline(site: &Site, time: Duration) -> Expected {
     take_offline(site, &[SHOP, DEVICE], time).await;
+    OUTAGE
+}
+
+/// An upload fills the congestion window of the shop's connection to one server.
+pub(super) async fn shop_is_offline_during_an_upload(site: &Site, time: Duration) -> Expected {
+    let usual = Conditions::default().latency(millis(40));
+    let network = &site.world.network;
+    network.set_conditions_between(ip(SHOP), ip(SEED), usual.clone().bandwidth(64_000).queue(8_000));
+    let mut upload = Transfer::start(site.node(SHOP), site.node(SEED), Load::Messages(1024));
+    sleep(secs(3)).await;
+    take_offline(site, &[SHOP, DEVICE], time).await;
+    let before = upload.received();
+    sleep(secs(1)).await;
+    assert!(upload.received() > before, "the upload has not resumed");
+    network.set_conditions_between(ip(SHOP), ip(SEED), usual);
     OUTAGE
 }
 
