@@ -122,7 +122,7 @@ async fn needed_member_without_any_path_is_reported() {
     };
     call(caller, &nodes[3], 1).await;
     assert!(caller.call(far.name(), ECHO, Bytes::new()).timeout(secs(10)).await.is_err());
-    assert_eq!(unreached(caller), [far.id()]);
+    within(secs(5), until("the dial has failed", || unreached(caller) == [far.id()])).await;
     assert_eq!(unreached(&nodes[2]), [], "this node has needed no member");
 
     world.network.heal_all();
