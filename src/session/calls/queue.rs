@@ -340,9 +340,9 @@ mod tests {
         };
         queue.push(0, 1, Some(0), put, || true);
         queue.take(0, &mut 0, &mut Vec::new()).unwrap();
-        for expected in [Order::Leading, Order::Kept] {
-            push(&mut queue, 1, true);
-            assert_eq!(queue.take_undeclared(0, &mut Vec::new()).unwrap().order, expected);
+        for (id, expected) in [(1, Order::Leading), (2, Order::Kept)] {
+            push(&mut queue, id, true);
+            assert_eq!(queue.take_undeclared(0, id - 1, &mut Vec::new()).unwrap().order, expected);
         }
     }
 
