@@ -233,7 +233,11 @@ async fn reconnect_keeps_the_order_of_unchanged_values() {
 async fn guest_stays_on_the_smaller_side_only_if_all_its_publishers_are_there() {
     let [large, small] = [0, 1];
     for (sides, final_side) in [(&[small][..], small), (&[large], large), (&[small, large], large), (&[], large)] {
-        let site = site(5, 2).await;
+        // A gate at which guests may publish would be a publisher itself.
+        let site = Site::start(5, 2).await;
+        for gate in &site.gates {
+            TICKS.allow_subscribing(gate, |_| ["all"]).unwrap();
+        }
         let gates = [0, 1].map(|side| site.gates[side].node().local_addr().ip());
         site.world.network.cut(SHOP, gates[large]);
         let guest = till(&site, "a@shop").await;
