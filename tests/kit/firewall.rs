@@ -21,8 +21,10 @@ pub struct Firewall {
 }
 
 /// One direction between two nodes.
-#[derive(Clone, Copy, Default)]
+#[derive(Clone, Copy)]
 struct Path {
+    /// Larger packets are truncated, so the nodes discard them.
+    max_packet_size: usize,
     delay: Duration,
     /// Number of packets of which the last one is lost.
     loss_period: Option<u64>,
@@ -70,12 +72,14 @@ impl Cut {
 impl Firewall {
     #[expect(clippy::new_without_default, reason = "it starts threads")]
     pub fn new() -> Self {
-        Self { runtime: Runtime::new().unwrap(), cut: Arc::default(), path: Path::default() }
+        let path = Path { max_packet_size: u16::MAX.into(), delay: Duration::ZERO, loss_period: None, packets: 0 };
+        Self { runtime: Runtime::new().unwrap(), cut: Arc::default(), path }
     }
 
-    /// Returns a firewall that delays the packets in each direction, and drops one in `loss_period`.
+    /// Returns a firewall that delays the packets in each direction, and drops one in `loss_period`. Like a long
+    /// path, it carries no large packets.
     pub fn lossy(delay: Duration, loss_period: u64) -> Self {
-        Self { path: Path { delay, loss_period: Some(loss_period), packets: 0 }, ..Self::new() }
+        Self { path: Path { max_packet_size: 2048, delay, loss_period: Some(loss_period), packets: 0 }, ..Self::new() }
     }
 
     /// Drops all packets between this host and other nodes from now on.
@@ -99,7 +103,7 @@ impl Firewall {
         let passes = move |peer: IpAddr| peer == TOOL || !cut.lock().unwrap().separates([host, peer]);
         let mut path = self.path;
         self.runtime.spawn(async move {
-            let (mut inner, mut packet) = (HashMap::new(), [0; 2048]);
+            let (mut inner, mut packet) = (HashMap::new(), vec![0; path.max_packet_size]);
             while let Ok((length, peer)) = outer.recv_from(&mut packet).await {
                 let socket =
                     inner.entry(peer).or_insert_with(|| return_path(outer.clone(), peer, path, passes.clone()));
@@ -122,7 +126,7 @@ fn return_path(
     let socket = std::net::UdpSocket::bind((peer.ip(), 0)).unwrap();
     socket.set_nonblocking(true).unwrap();
     let socket = Arc::new(UdpSocket::from_std(socket).unwrap());
-    let (inner, mut packet) = (socket.clone(), [0; 2048]);
+    let (inner, mut packet) = (socket.clone(), vec![0; path.max_packet_size]);
     tokio::spawn(async move {
         while let Ok((length, _)) = inner.recv_from(&mut packet).await {
             if passes(peer.ip()) {
