@@ -25,7 +25,6 @@ pub(crate) mod supervisors;
 #[cfg(feature = "tunnel")]
 pub(crate) mod tunnels;
 
-use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::AtomicU64;
@@ -143,7 +142,7 @@ pub(crate) struct Shared {
     /// Subjects and reasons of the health issues that other crates report.
     pub(crate) stalls: Mutex<Vec<Weak<(String, String)>>>,
     /// Members that an operation could not dial, and that have had no connection since.
-    pub(crate) unreached: Mutex<BTreeMap<NodeId, path_faults::FailedDial>>,
+    pub(crate) unreached: Mutex<Vec<path_faults::FailedDial>>,
     pub(crate) counters: CallCounters,
     pub(crate) packets: PacketCounters,
     /// Statistics of the node task, updated after each of its steps.

@@ -30,7 +30,7 @@ impl NodeTask {
         let peer = session.peer.clone();
         let is_dialled = self.entries.get(&driver.id).is_some_and(|entry| entry.dialled.is_some());
         let role = if is_dialled { HandshakeRole::Dialler } else { HandshakeRole::Responder };
-        lock(&self.shared.unreached).remove(&peer);
+        self.shared.record_reached(&peer);
         if !driver.connection.is_relayed() {
             self.on_direct_path(session, driver);
         }

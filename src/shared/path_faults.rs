@@ -15,6 +15,7 @@ pub(crate) const REPORT_TIME: Duration = Duration::from_secs(60);
 
 #[derive(Debug)]
 pub(crate) struct FailedDial {
+    peer: NodeId,
     error: ConnectError,
     at: Instant,
 }
@@ -64,16 +65,20 @@ impl Shared {
     pub(crate) fn record_unreached(&self, peer: &NodeName, error: ConnectError) {
         let Some(member) = self.members.member(peer) else { return };
         let mut unreached = lock(&self.unreached);
-        unreached.retain(|_, dial| dial.is_recent());
-        unreached.insert(member.id, FailedDial { error, at: now() });
+        unreached.retain(|dial| dial.is_recent() && dial.peer != member.id);
+        unreached.push(FailedDial { peer: member.id, error, at: now() });
+    }
+
+    pub(crate) fn record_reached(&self, peer: &NodeId) {
+        lock(&self.unreached).retain(|dial| dial.peer != *peer);
     }
 
     /// Returns the live members that an operation has needed recently, and that no path has reached since.
     pub(crate) fn unreached_members(&self) -> Vec<(NodeId, ConnectError)> {
         let mut recent = Vec::new();
-        for (peer, dial) in &*lock(&self.unreached) {
+        for dial in &*lock(&self.unreached) {
             if dial.is_recent() {
-                recent.push((peer.clone(), dial.error.clone()));
+                recent.push((dial.peer.clone(), dial.error.clone()));
             }
         }
         let is_live = |id: &NodeId| self.members.member(id.name()).is_some_and(|it| it.id == *id && it.state.is_live());
