@@ -288,7 +288,7 @@ pub enum CongestionControl {
     ///   path with such a queue.
     ///
     /// A transfer also makes room for other work. While small calls run on the same connection, they overtake its data,
-    /// and the transfer keeps the queue of the network short. Messages to mailboxes do not count as calls here. A
+    /// and the transfer keeps the queue of the network short. This includes calls to mailboxes, but no plain messages. A
     /// transfer also slows down to empty a very long queue. Neither helps if other traffic fills the queue.
     #[default]
     LossTolerant,

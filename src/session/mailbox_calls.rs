@@ -291,6 +291,9 @@ impl Drop for AwaitedReply<'_> {
 impl Session {
     pub(crate) fn await_reply(&self) -> AwaitedReply<'_> {
         self.mailbox_calls.awaited.fetch_add(1, Ordering::Relaxed);
+        if let Some(connection) = self.connection() {
+            connection.transport().on_short_call();
+        }
         AwaitedReply(&self.mailbox_calls)
     }
 

@@ -296,8 +296,8 @@ impl State {
         }
     }
 
-    /// Records an acknowledgement. After a silence, selects one of the relays that have delivered packets of the peer.
-    /// If the silence came with a loss of packets, the previous relay is the last choice, and otherwise the first.
+    /// Records an acknowledgement. After a silence, selects the nearest of the relays that have delivered packets of the peer.
+    /// If the silence came with a loss of packets, it selects the next one after the previous relay.
     fn on_acknowledgement(&mut self, peer: ShortId, acknowledged: Option<Instant>, has_lost: bool, now: Instant) {
         let Some(route) = self.routes.get_mut(&peer) else { return };
         let was_responsive = is_recent(route.acknowledged, now);
@@ -308,13 +308,12 @@ impl State {
         let previous = route.relay.take();
         let heard = |name: &NodeName| *self.relays.get(name)?.peers.get(&peer)?;
         let active = self.relays_by_peer.get(&peer).into_iter().flatten().filter(|name| is_recent(heard(name), now));
-        // The relays take turns in the order of their names. If all have had their turn, the first one is next.
-        let has_had_turn = |name: &&NodeName| match &previous {
-            Some(previous) if has_lost => *name <= previous,
-            Some(previous) => *name < previous,
-            None => false,
+        let selected = match previous.filter(|_| has_lost) {
+            // The relays take turns in the order of their names. If all have had their turn, the first one is next.
+            Some(previous) => active.min_by_key(|name| **name <= previous),
+            None => active.min_by_key(|name| self.relays[*name].connection.path().rtt),
         };
-        route.relay = active.min_by_key(has_had_turn).cloned();
+        route.relay = selected.cloned();
     }
 }
 

@@ -64,6 +64,20 @@ async fn calls_do_not_wait_for_each_other_also_after_a_pause() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn calls_do_not_wait_for_each_other_after_their_route_has_become_longer() {
+    let world = World::new(kit::test_env::seeds(1..2).start);
+    let (from, to) = world.pair().await;
+    to.handle(ECHO, |n| async move { n }).unwrap();
+    from.call(to.name(), ECHO, 0).await.unwrap();
+    world.network.set_conditions(Conditions::default().latency(RTT / 2).loss(0.03));
+    for _ in 0..2 {
+        start_calls(&from, &to).await.join_all().await;
+    }
+    let latencies = start_calls(&from, &to).await.join_all().await;
+    assert!(percent_late(&latencies, RTT) < 15);
+}
+
+#[tokio::test(start_paused = true)]
 async fn graceful_close_ends_all_call_streams() {
     let (world, from, to) = lossy_pair().await;
     start_calls(&from, &to).await.join_all().await;

@@ -55,6 +55,7 @@ mod outages;
 mod partial_results;
 #[cfg(feature = "slow")]
 mod partitions;
+mod path_queues;
 mod paths;
 mod reachability;
 mod registry;

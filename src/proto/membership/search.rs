@@ -12,7 +12,7 @@ use crate::id::{NodeId, NodeName};
 use crate::proto::rendezvous;
 use crate::wire::membership::{ShortId, SwimFrame};
 
-/// Number of helpers that each round adds to the last successful one.
+/// Number of helpers that each round adds to the last successful one and to the nearest one.
 const HELPERS_PER_ROUND: usize = 3;
 
 /// Maximum number of rounds that wait for acks. It limits the traffic of a node that has lost many paths at once.
@@ -73,8 +73,12 @@ impl Membership {
         let last = last.map(|at| relays.remove(at));
         let first = round.wrapping_mul(HELPERS_PER_ROUND).checked_rem(relays.len()).unwrap_or(0);
         relays.rotate_left(first);
-        relays.truncate(count);
-        last.into_iter().chain(relays).filter_map(|relay| self.table.by_id(relay)).collect()
+        let mut helpers: Vec<_> = last.into_iter().chain(relays).filter_map(|relay| self.table.by_id(relay)).collect();
+        let nearest = helpers.iter().copied().min_by_key(|helper| self.peer(*helper).map(|peer| peer.path.rtt));
+        helpers.truncate(usize::from(last.is_some()) + count);
+        // Otherwise two nodes of one site could find only relays overseas.
+        helpers.extend(nearest.filter(|nearest| count > 0 && !helpers.contains(nearest)));
+        helpers
     }
 
     /// Returns the directly connected members that forward packets, in the order in which a member ranks its relays.

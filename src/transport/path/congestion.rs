@@ -4,11 +4,10 @@
 //!
 //! A short path loses few packets, so CUBIC raises its window until megabytes wait in the queues of the receiver. A
 //! small call then waits behind them. The window therefore has a limit that depends on the delay of the path. Another
-//! one [drains](drain) the long queue of a slow path, and a third keeps a [short queue](short_queue) for calls.
+//! one [keeps the queue](queue_limit) of a slow path short.
 
-mod drain;
 mod floor;
-mod short_queue;
+mod queue_limit;
 #[cfg(test)]
 mod tests;
 mod tolerance;
@@ -22,9 +21,8 @@ use quinn::congestion::{Controller, ControllerFactory, ControllerMetrics, CubicC
 use quinn_proto::RttEstimator;
 use tokio::sync::Notify;
 
-use self::drain::{Drain, Sample};
 use self::floor::{Floor, RoundEnd};
-use self::short_queue::ShortQueue;
+use self::queue_limit::{QueueLimit, Sample};
 use super::acks::{Ack, AckRate, Acks, SHORT_PATH, SPARSE_WINDOW_PACKETS};
 use super::mtu::{ETHERNET_MTU, MAX_MTU, MtuRecorder};
 use crate::config::CongestionControl;
@@ -57,6 +55,9 @@ const MIN_LARGE_PACKETS: u64 = 4;
 /// Round trip up to which [`SPARSE_WINDOW_PACKETS`] applies. On a slower path, that minimum would only fill a queue.
 const MAX_SPARSE_RTT: Duration = Duration::from_millis(10);
 
+/// A sender that has fewer packets for a round causes no queue, so its round trip shows the delay of the path.
+const QUIET_PACKETS: u64 = 8;
+
 /// Time after a short call for which the queue of the path stays short.
 const CALL_MEMORY: Duration = Duration::from_secs(2);
 
@@ -86,7 +87,7 @@ pub(crate) struct Congestion {
     pub(crate) acks: Mutex<Acks>,
     /// Notified by each loss while the path loses most of the data.
     pub(crate) lossy: Notify,
-    /// Minimum round trip at the last loss on a long path in microseconds, or zero.
+    /// Recent minimum of the round trip in microseconds, or zero before the first loss.
     lossy_rtt: AtomicU64,
     /// Whether a short call was written in the current round.
     pub(crate) has_call: AtomicBool,
@@ -113,10 +114,10 @@ impl Congestion {
         })
     }
 
-    /// Returns the minimum round trip of a long path that has lost a packet.
+    /// Returns the recent minimum of the round trip, if the path is long and has lost a packet.
     pub(crate) fn lossy_rtt(&self) -> Option<Duration> {
-        let micros = self.lossy_rtt.load(Ordering::Relaxed);
-        (micros > 0).then(|| Duration::from_micros(micros))
+        let rtt = Duration::from_micros(self.lossy_rtt.load(Ordering::Relaxed));
+        (rtt > SHORT_PATH).then_some(rtt)
     }
 
     /// Returns the size of the send buffer that keeps the path full, in bytes.
@@ -141,8 +142,9 @@ impl ControllerFactory for Congestion {
 struct Cubic {
     cubic: Box<dyn Controller>,
     floor: Floor,
-    drain: Drain,
-    short_queue: ShortQueue,
+    queue_limit: QueueLimit,
+    /// Whether the connection has ever lost a packet.
+    has_lost: bool,
     last_call: Option<Instant>,
     mtu: u16,
     /// Limit for the delay of the path.
@@ -155,9 +157,11 @@ struct Cubic {
     in_flight: u64,
     /// Smoothed round trip.
     rtt: Duration,
+    /// Round trip of the present path without a queue of this connection.
     min_rtt: Duration,
-    /// Last packet of the ACK frame that quinn is handling, and the minimum RTT.
-    batch: Option<(Ack, Duration)>,
+    least_ever: Duration,
+    /// Last packet of the ACK frame that quinn is handling.
+    batch: Option<Ack>,
     /// Acknowledged by that frame.
     batch_size: u64,
     shared: Arc<Congestion>,
@@ -171,8 +175,8 @@ impl Cubic {
         Self {
             cubic,
             floor,
-            drain: Drain::default(),
-            short_queue: ShortQueue::default(),
+            queue_limit: QueueLimit::default(),
+            has_lost: false,
             last_call: None,
             mtu,
             limit,
@@ -180,7 +184,8 @@ impl Cubic {
             delivered: 0,
             in_flight: 0,
             rtt: Duration::ZERO,
-            min_rtt: Duration::ZERO,
+            min_rtt: Duration::MAX,
+            least_ever: Duration::MAX,
             batch: None,
             batch_size: 0,
             shared,
@@ -193,10 +198,6 @@ impl Cubic {
 
     fn floor(&self) -> u64 {
         if self.has_floor() { self.floor.window() } else { 0 }
-    }
-
-    fn queue_limit(&self) -> u64 {
-        self.drain.limit().min(self.short_queue.limit())
     }
 
     fn has_recent_call(&mut self, now: Instant) -> bool {
@@ -214,29 +215,38 @@ impl Cubic {
         }
     }
 
-    fn update_limit(&mut self, min_rtt: Duration) {
-        self.min_rtt = min_rtt;
+    fn on_rtt(&mut self, rtt: Duration) {
+        self.floor.on_ack_frame(rtt);
+        self.min_rtt = self.min_rtt.min(rtt);
         let limit = if self.shared.algorithm == Algorithm::Local { LOCAL_LIMIT } else { REMOTE_LIMIT };
-        self.limit = limit.max(MIN_RATE.saturating_mul(min_rtt.as_micros() as u64));
+        self.limit = limit.max(MIN_RATE.saturating_mul(self.min_rtt.as_micros() as u64));
     }
 
-    fn end_round(&mut self, now: Instant) {
+    fn end_round(&mut self, now: Instant, app_limited: bool) {
         let cubic = self.cubic.window();
-        let RoundEnd { delivered, has_queue, least_rtt, duration } = self.floor.end_round(now, cubic);
+        let RoundEnd { delivered, has_queue, least_rtt, recent_rtt, duration } = self.floor.end_round(now, cubic);
         self.delivered = delivered;
         if let Some(mtus) = &self.shared.mtus {
             mtus.on_round();
         }
+        // Only the smoothed round trip excludes the time for which the peer delays its acknowledgements.
+        let recent_rtt = recent_rtt.min(self.rtt);
+        let mtu = u64::from(self.mtu);
+        let is_quiet = app_limited && delivered < QUIET_PACKETS * mtu;
+        self.min_rtt = if is_quiet { recent_rtt } else { self.min_rtt.min(least_rtt) };
+        if self.has_lost {
+            self.shared.lossy_rtt.store(recent_rtt.as_micros() as u64, Ordering::Relaxed);
+        }
         if self.has_floor() {
-            let mtu = u64::from(self.mtu);
             self.floor.limit_to(self.limit);
-            let min_rtt = self.batch.map_or(least_rtt, |(_, min_rtt)| min_rtt);
             let window = cubic.max(self.floor());
-            let sample = Sample { delivered, least_rtt, min_rtt, window, mtu };
-            self.drain.end_round(sample, now);
+            let Self { min_rtt, least_ever, .. } = *self;
             // On a short path, the delays of busy nodes would look like a queue.
             let has_calls = min_rtt > SHORT_PATH && self.has_recent_call(now);
-            self.short_queue.end_round(sample, duration, has_calls);
+            if !is_quiet {
+                let sample = Sample { delivered, duration, least_rtt, min_rtt, least_ever, window, mtu, has_calls };
+                self.queue_limit.end_round(sample, now);
+            }
             // quinn also raises a window that flow control keeps the sender from using.
             self.ceiling = match has_queue {
                 true => (cubic + (cubic / QUEUE_GROWTH_DIVISOR).max(2 * mtu)).min(2 * delivered),
@@ -263,16 +273,20 @@ impl Controller for Cubic {
 
     fn on_ack(&mut self, now: Instant, sent: Instant, bytes: u64, app_limited: bool, rtt: &RttEstimator) {
         self.rtt = rtt.get();
-        let newest = self.batch.map_or(sent, |(ack, _)| ack.sent.max(sent));
-        self.batch = Some((Ack { sent: newest, received: now, rtt: rtt.get() }, rtt.min()));
+        self.least_ever = rtt.min();
+        let newest = self.batch.map_or(sent, |ack| ack.sent.max(sent));
+        self.batch = Some(Ack { sent: newest, received: now, rtt: rtt.get() });
         self.batch_size += bytes;
         // The window of CUBIC is in use if a sender has passed it, with the help of the floor.
         let is_unused = app_limited && !(self.has_floor() && self.delivered >= self.cubic.window());
         // A window that grew beyond the limit would not react to losses.
-        let is_limited = is_unused || self.cubic.window() >= self.limit.min(self.ceiling).min(self.queue_limit());
+        // Twice the limit of the queue lets CUBIC keep up with another flow while that limit is tried.
+        let highest = self.limit.min(self.ceiling).min(self.queue_limit.bytes().saturating_mul(2));
+        let is_limited = is_unused || self.cubic.window() >= highest;
         self.cubic.on_ack(now, sent, bytes, is_limited, rtt);
+        self.queue_limit.on_ack(bytes);
         if self.floor.on_ack(now, sent, bytes) {
-            self.end_round(now);
+            self.end_round(now, app_limited);
         }
     }
 
@@ -280,13 +294,12 @@ impl Controller for Cubic {
         self.cubic.on_end_acks(now, in_flight, app_limited, largest);
         self.in_flight = in_flight;
         match self.batch.take() {
-            Some((ack, min_rtt)) => {
+            Some(ack) => {
                 let mut acks = lock(&self.shared.acks);
                 acks.on_ack(ack, in_flight);
                 acks.losses.on_acknowledged(std::mem::take(&mut self.batch_size), in_flight);
                 drop(acks);
-                self.floor.on_ack_frame(now.saturating_duration_since(ack.sent));
-                self.update_limit(min_rtt);
+                self.on_rtt(now.saturating_duration_since(ack.sent));
             }
             None if in_flight == 0 => lock(&self.shared.acks).on_nothing_in_flight(),
             None => {}
@@ -307,9 +320,7 @@ impl Controller for Cubic {
         if is_persistent {
             self.floor.limit_to(2 * u64::from(self.mtu));
         }
-        if self.min_rtt > SHORT_PATH {
-            self.shared.lossy_rtt.store(self.min_rtt.as_micros() as u64, Ordering::Relaxed);
-        }
+        self.has_lost = true;
         let losses = &mut lock(&self.shared.acks).losses;
         losses.on_lost(lost_bytes, now);
         if losses.duration().is_some() {
@@ -328,7 +339,7 @@ impl Controller for Cubic {
 
     fn window(&self) -> u64 {
         let minimum = self.min_packets() * u64::from(self.mtu);
-        let window = self.cubic.window().max(self.floor()).min(self.queue_limit()).max(minimum).min(self.limit);
+        let window = self.cubic.window().max(self.floor()).min(self.queue_limit.bytes()).max(minimum).min(self.limit);
         if self.shared.has_extra_packet.load(Ordering::Relaxed) {
             // quinn sends a packet only if the data in flight then stays below the window.
             return window.max(self.in_flight + u64::from(self.mtu) + 1);

@@ -79,6 +79,8 @@ pub(super) struct RoundEnd {
     pub(super) delivered: u64,
     pub(super) has_queue: bool,
     pub(super) least_rtt: Duration,
+    /// Least RTT of the last one or two [periods](PERIOD).
+    pub(super) recent_rtt: Duration,
     pub(super) duration: Duration,
 }
 
@@ -175,7 +177,7 @@ impl Floor {
         }
         self.min_rtts[0] = self.min_rtts[0].min(round.least_rtt);
         let rtt = round.least_rtt.as_secs_f64();
-        let min_rtt = self.min_rtts[0].min(self.min_rtts[1]).as_secs_f64();
+        let min_rtt = self.recent_rtt().as_secs_f64();
         let packets = QUEUE_PACKETS * self.mtu / round.acked * rtt;
         let jitter = (QUEUE_JITTERS * self.jitter).min(MAX_JITTER_SHARE * min_rtt);
         let noise = (QUEUE_SHARE * min_rtt).max(QUEUE_SECONDS).max(jitter);
@@ -207,7 +209,12 @@ impl Floor {
             false => self.plateau = None,
         }
         let duration = now.saturating_duration_since(round.start);
-        RoundEnd { delivered: round.acked as u64, has_queue, least_rtt: round.least_rtt, duration }
+        let recent_rtt = self.recent_rtt();
+        RoundEnd { delivered: round.acked as u64, has_queue, least_rtt: round.least_rtt, recent_rtt, duration }
+    }
+
+    fn recent_rtt(&self) -> Duration {
+        self.min_rtts[0].min(self.min_rtts[1])
     }
 
     /// Restores the floor if the queue of this round turns out to be a longer route. `noise` is in seconds.

@@ -53,7 +53,9 @@ impl Controller for Fixed {
 fn wrap(inner: Fixed, algorithm: Algorithm) -> (Cubic, Instant) {
     let now = Instant::now();
     let mut controller = Cubic::new(Box::new(inner), Congestion::new(algorithm, AckRate::Standard, None), now, MTU);
-    controller.update_limit(RTT);
+    controller.rtt = RTT;
+    controller.least_ever = RTT;
+    controller.on_rtt(RTT);
     (controller, now)
 }
 
@@ -61,7 +63,7 @@ fn wrap(inner: Fixed, algorithm: Algorithm) -> (Cubic, Instant) {
 fn round(controller: &mut Cubic, now: &mut Instant, bytes: u64, rtt: Duration) {
     controller.floor.on_ack(*now + rtt, *now, bytes);
     *now += rtt;
-    controller.end_round(*now);
+    controller.end_round(*now, true);
 }
 
 #[test]
@@ -103,7 +105,7 @@ fn only_the_loss_tolerant_controller_has_a_floor_until_an_outage() {
 fn window_is_limited_unless_the_path_has_delay() {
     let window = |algorithm, micros| {
         let mut controller = wrap(Fixed(1 << 30, Arc::default()), algorithm).0;
-        controller.update_limit(Duration::from_micros(micros));
+        controller.on_rtt(Duration::from_micros(micros));
         controller.window()
     };
     assert_eq!([window(Algorithm::Local, 50), window(Algorithm::Local, 10_000)], [LOCAL_LIMIT, 10_000_000]);
@@ -143,11 +145,27 @@ fn window_holds_the_packets_of_a_sparse_ack_while_the_path_is_fast() {
 #[test]
 fn only_a_long_path_with_a_loss_counts_as_lossy() {
     for (min_rtt, is_long) in [(SHORT_PATH, false), (SHORT_PATH + Duration::from_micros(1), true)] {
-        let (mut controller, now) = wrap(Fixed::default(), TOLERANT);
-        controller.update_limit(min_rtt);
+        let (mut controller, mut now) = wrap(Fixed::default(), TOLERANT);
+        round(&mut controller, &mut now, 100, min_rtt);
         assert_eq!(controller.shared.lossy_rtt(), None);
         controller.on_congestion_event(now, now, false, 100);
+        round(&mut controller, &mut now, 100, min_rtt);
         assert_eq!(controller.shared.lossy_rtt(), is_long.then_some(min_rtt));
+    }
+}
+
+#[test]
+fn only_quiet_rounds_raise_the_minimum_round_trip() {
+    let longer = 5 * RTT;
+    for (packets, app_limited, expected) in [(7, true, longer), (7, false, RTT), (8, true, RTT)] {
+        let (mut controller, mut now) = wrap(Fixed::default(), TOLERANT);
+        controller.rtt = longer;
+        for _ in 0..30 {
+            controller.floor.on_ack(now + longer, now, packets * u64::from(MTU));
+            now += longer;
+            controller.end_round(now, app_limited);
+        }
+        assert_eq!(controller.min_rtt, expected, "{packets} {app_limited}");
     }
 }
 

@@ -1,0 +1,137 @@
+//! A transfer keeps its own queue short, and does not mistake other delays for that queue.
+
+#![cfg(feature = "slow")]
+
+use std::time::Duration;
+
+use distribute::config::CongestionControl;
+use distribute::sim::Conditions;
+use distribute::{Config, Message, Node, ReplyTo};
+use kit::transfer::{Load, Transfer, call_for, path};
+use kit::{World, ip, millis, secs};
+use serde::{Deserialize, Serialize};
+use tokio::time::{Instant, sleep};
+
+/// Returns a path of 5 Mbit/s, whose queue holds 640 ms.
+fn deep_path(rtt: u64) -> Conditions {
+    path(5, millis(rtt)).queue(400_000)
+}
+
+fn world(path: &Conditions) -> World {
+    let world = World::new(kit::test_env::seeds(1..2).start);
+    world.network.set_conditions(path.clone());
+    world
+}
+
+async fn pair(world: &World, port: u16, control: CongestionControl) -> (Node, Node) {
+    let mut config = Config::default();
+    config.quic.congestion_control = control;
+    let node = |host| world.builder_at("n", (ip(host), port).into()).config(config.clone()).start();
+    (node(1).await.unwrap(), node(2).await.unwrap())
+}
+
+fn median(sorted: &[Duration]) -> Duration {
+    sorted[sorted.len() / 2]
+}
+
+/// Returns the bytes of a download in the first 40 s of an upload, on a line with 10 Mbit/s down and 0.5 up.
+async fn download_beside_upload(control: CongestionControl, shares_connection: bool) -> u64 {
+    let down = path(10, millis(40));
+    let world = world(&down);
+    world.network.set_conditions_between(ip(2), ip(1), down.bandwidth(62_500).queue(64 * 1024));
+    let (server, home) = pair(&world, 1, control).await;
+    let other = if shares_connection { (server.clone(), home.clone()) } else { pair(&world, 2, control).await };
+    let mut download = Transfer::start(&server, &home, Load::Stream);
+    sleep(secs(1)).await;
+    let mut upload = Transfer::start(&other.1, &other.0, Load::Messages(8 * 1024));
+    let before = download.received();
+    sleep(secs(40)).await;
+    assert!(upload.received() > 40 * 62_500 / 2, "{control:?}: the upload has less than half of its direction");
+    download.received() - before
+}
+
+#[tokio::test(start_paused = true)]
+async fn queue_of_an_upload_does_not_starve_a_download() {
+    for shares_connection in [true, false] {
+        let default = download_beside_upload(CongestionControl::default(), shares_connection).await;
+        let cubic = download_beside_upload(CongestionControl::Cubic, shares_connection).await;
+        let ratio = default as f64 / cubic as f64;
+        kit::print_measurement(format!("{ratio:.2} of the download with plain CUBIC"));
+        assert!(ratio > 0.6, "{ratio}");
+    }
+}
+
+/// Runs an upload beside calls, on each path for some seconds. Returns the median of the calls on the last one.
+async fn calls_after(changes: &[(Conditions, u64)]) -> Duration {
+    let world = world(&changes[0].0);
+    let (from, to) = world.pair().await;
+    let mut upload = Transfer::start(&from, &to, Load::Stream);
+    let mut calls = Vec::new();
+    let mut share = 0.0;
+    for (path, seconds) in changes {
+        world.network.set_conditions(path.clone());
+        let before = upload.received();
+        calls = call_for(&from, &to, secs(*seconds)).await;
+        share = (upload.received() - before) as f64 / (seconds * path.bandwidth.unwrap()) as f64;
+    }
+    kit::print_measurement(format!("calls take {:?} beside {share:.2} of the path", median(&calls)));
+    assert!(share > 0.9, "{share}");
+    median(&calls)
+}
+
+#[tokio::test(start_paused = true)]
+async fn calls_recover_after_the_rate_has_dipped() {
+    let path = deep_path(60);
+    for divisor in [2, 10] {
+        let dip = path.clone().bandwidth(625_000 / divisor);
+        let changes = [(path.clone(), 3), (dip, 1), (path.clone(), 2), (path.clone(), 3)];
+        assert!(calls_after(&changes).await < millis(90), "a dip to 1/{divisor}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn short_queue_follows_a_changed_route() {
+    for (before, after) in [(20, 200), (200, 40)] {
+        let changes = [(deep_path(before), 3), (deep_path(after), 12), (deep_path(after), 4)];
+        assert!(calls_after(&changes).await < millis(after * 3 / 2), "from {before} to {after} ms");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn transfer_keeps_the_queue_short_after_its_node_has_left_a_lan() {
+    let world = world(&Conditions::default());
+    let (from, to) = world.pair().await;
+    call_for(&from, &to, secs(1)).await;
+    world.network.set_conditions(deep_path(60));
+    sleep(secs(10)).await;
+    let _upload = Transfer::start(&from, &to, Load::Stream);
+    assert!(median(&call_for(&from, &to, secs(5)).await) < millis(90));
+}
+
+#[tokio::test(start_paused = true)]
+async fn calls_to_a_mailbox_get_a_short_queue_beside_a_transfer_in_either_direction() {
+    #[derive(Serialize, Deserialize, Message)]
+    struct Ask(ReplyTo<()>);
+
+    for is_upload in [true, false] {
+        let world = world(&deep_path(60));
+        let (caller, callee) = world.pair().await;
+        let mut inbox = callee.mailbox::<Ask>();
+        let address = inbox.address().bind(&caller);
+        tokio::spawn(async move {
+            while let Some(Ask(reply_to)) = inbox.recv().await {
+                reply_to.reply(()).await.unwrap();
+            }
+        });
+        let (from, to) = if is_upload { (&caller, &callee) } else { (&callee, &caller) };
+        let _transfer = Transfer::start(from, to, Load::Messages(8 * 1024));
+        let mut calls = Vec::new();
+        for _ in 0..50 {
+            let start = Instant::now();
+            address.call(Ask).await.unwrap();
+            calls.push(start.elapsed());
+        }
+        calls.sort_unstable();
+        assert!(median(&calls) < millis(90), "{:?}", median(&calls));
+    }
+}
