@@ -21,7 +21,8 @@ const REFRESH_AGE: Duration = Duration::from_secs(1);
 /// Age at which a table no longer shows that its hosts work. A call to a host that has failed has an unknown effect.
 const MAX_AGE: Duration = Duration::from_secs(3);
 
-/// Time for which a packet of a host shows that it works. A table notices the failure of a host no sooner.
+/// Time for which a packet of a host shows that it works. It is no grade of the core, because it protects calls that must not be
+/// repeated, like [`MAX_AGE`]: a table notices the failure of a host no sooner.
 const MAX_SILENCE: Duration = Duration::from_secs(2);
 
 /// Number of round trips for a step on a long path. They suffice for a dial, or for a repeated packet.

@@ -1,10 +1,9 @@
 //! Finds out whether the node of a publisher responds. A guest asks its gate.
 
-use distribute::__companion::silence;
+use distribute::__companion::{self, Grade, response_time};
 use distribute::{Node, NodeId};
 use tokio::time::{Instant, sleep_until};
 
-use crate::subscriber::start::response_timeout;
 use crate::subscription::Options;
 
 #[cfg_attr(not(feature = "guests"), allow(dead_code))]
@@ -23,7 +22,7 @@ impl Pinger {
 
     pub(crate) async fn responds(&self, peer: &NodeId) -> bool {
         #[cfg(feature = "guests")]
-        if distribute::__companion::is_guest(&self.node) {
+        if __companion::is_guest(&self.node) {
             let _turn = self.turn.lock().await;
             return !crate::guests::subscriber::is_silent_for_gate(&self.node, &self.feed, &self.pattern, peer).await;
         }
@@ -33,11 +32,9 @@ impl Pinger {
 
 /// Pings a node. A failure takes the whole timeout, so that the next ping can follow at once.
 pub(crate) async fn responds(node: &Node, peer: &NodeId) -> bool {
-    let limit = response_timeout(node, peer);
+    let limit = response_time(node, peer, Grade::Silent);
     let started = Instant::now();
-    // Any acknowledgement counts. The response alone could come from a later generation.
-    let _ = node.ping(peer.name()).timeout(limit).await;
-    let has_responded = silence(node, peer).is_some_and(|silence| silence <= started.elapsed());
+    let has_responded = __companion::responds(node, peer.clone(), limit).await;
     if !has_responded {
         sleep_until(started + limit).await;
     }

@@ -1,4 +1,4 @@
-//! Failed paths, as dials and connections notice them. The node task then searches for a relay.
+//! Failed paths, as dials notice them. The node task then searches for a relay.
 
 use std::time::Duration;
 
@@ -8,21 +8,9 @@ use crate::error::ConnectError;
 use crate::id::NodeName;
 use crate::shared::Shared;
 use crate::shared::commands::{ConnectionCommand, PathCommand, SetupFailure};
-use crate::transport::Connection;
-use crate::util::clock::now;
-
-/// A connection is unresponsive after this time and [`SILENT_ROUND_TRIPS`] without acknowledgements for most of its data.
-/// QUIC has repeated its packets several times by then.
-const MIN_SILENCE: Duration = Duration::from_millis(750);
-const SILENT_ROUND_TRIPS: u32 = 4;
 
 /// A longer `connect_timeout` does not delay the search for a relay.
 const MAX_DIAL_TIME: Duration = Duration::from_secs(10);
-
-pub(super) fn is_unresponsive(connection: &Connection) -> bool {
-    let Some(duration) = connection.failure_duration(now()) else { return false };
-    duration >= MIN_SILENCE + SILENT_ROUND_TRIPS * connection.path().rtt
-}
 
 /// Runs a direct dial, and reports its failure early enough that a relay can serve the same callers.
 pub(super) async fn watch_dial<T>(

@@ -72,7 +72,7 @@ impl NodeTask {
 
     pub(super) fn confirm_failure(&mut self, peer: NodeId, relay: NodeId) {
         let Some(driver) = self.connection_to(&peer) else { return };
-        if driver.is_unresponsive() {
+        if driver.connection.has_failed(now()) {
             if let Some(endpoint) = self.shared.endpoint() {
                 endpoint.relayed_socket().detours.on_failure(driver.connection.address(), now());
             }

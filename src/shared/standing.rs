@@ -63,6 +63,24 @@ impl Shared {
         }
     }
 
+    /// Returns the time since a peer has last acknowledged a packet, or `None` without a connection.
+    pub(crate) fn silence(&self, peer: &NodeId) -> Option<Duration> {
+        if self.is_own(peer) {
+            return Some(Duration::ZERO);
+        }
+        let session = self.session(peer.name()).filter(|session| session.peer == *peer)?;
+        let last_ack = session.connection()?.transport().last_ack()?;
+        Some(crate::util::clock::now().saturating_duration_since(last_ack))
+    }
+
+    /// Pings a peer, and returns whether it acknowledges any packet within the limit, which includes a dial. The response alone
+    /// could wait behind other data, or come from a later generation.
+    pub(crate) async fn responds(&self, peer: &NodeId, limit: Duration) -> bool {
+        let started = Instant::now();
+        let _ = self.ping(peer.name(), limit).await;
+        self.silence(peer).is_some_and(|silence| silence <= started.elapsed())
+    }
+
     /// Sends a ping on the present connection, whose acknowledgement shows that the path works.
     pub(crate) fn ping_once(&self, peer: &NodeName) {
         self.command(SessionCommand::Ping { peer: peer.clone(), done: oneshot::channel().0 });

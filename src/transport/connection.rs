@@ -11,6 +11,7 @@ use bytes::Bytes;
 use quinn::{ConnectionError, TransportErrorCode as Code, VarInt};
 
 use super::path::acks::Delivery;
+use super::path::grade::Grade;
 use super::path::congestion::Congestion;
 use super::streams::Windows;
 pub(crate) use super::streams::{Receiver, Sender, StreamError};
@@ -142,14 +143,16 @@ impl Connection {
         }
     }
 
-    /// Returns the time for which the path has lost all or most of the data.
-    pub(crate) fn failure_duration(&self, now: Instant) -> Option<Duration> {
+    /// Returns whether the path has lost all or most of the data for the time of [`Grade::Failed`].
+    pub(crate) fn has_failed(&self, now: Instant) -> bool {
         let acks = lock(&self.congestion.acks);
         let silence = acks.silent_since().map(|since| now.saturating_duration_since(since));
-        silence.max(acks.losses.duration())
+        let failure = silence.max(acks.losses.duration());
+        drop(acks);
+        failure.is_some_and(|failure| failure >= Grade::Failed.after(self.path().rtt))
     }
 
-    /// Waits for a loss that extends the [failure](Self::failure_duration).
+    /// Waits for a loss that extends the [failure](Self::has_failed).
     pub(crate) async fn lost_again(&self) {
         self.congestion.lossy.notified().await;
     }

@@ -3,6 +3,7 @@
 pub(crate) mod acks;
 pub(super) mod congestion;
 pub(crate) mod faults;
+pub(crate) mod grade;
 pub(super) mod kinds;
 mod losses;
 pub(super) mod mtu;

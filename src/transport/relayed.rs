@@ -4,7 +4,7 @@
 //! and receives packets as datagrams of *relay connections*. The address of a peer is virtual: see [`relayed_address`].
 //!
 //! Both ends have connections to two or three common relays. Packets go through one of them, or through all if the peer
-//! has acknowledged nothing for [`UNRESPONSIVE_AFTER`]. QUIC ignores the duplicates. A relay can invent datagrams in the
+//! has acknowledged nothing for the time of [`Grade::Failed`]. QUIC ignores the duplicates. A relay can invent datagrams in the
 //! name of any peer, but no acknowledgements, so it cannot keep traffic that it does not deliver.
 
 pub(crate) mod detour;
@@ -27,14 +27,12 @@ use tokio::sync::Notify;
 use self::detour::Detours;
 use self::shortcut::Shortcuts;
 use super::Connection;
+use super::path::grade::Grade;
 use crate::id::{NodeName, relayed_address};
 use crate::util::clock::now;
 use crate::util::sync::lock;
 use crate::wire::membership::ShortId;
 use crate::wire::relay::{DetourPacket, Part, RelayDatagram, encode};
-
-/// Time without an acknowledgement from a peer after which packets to it are sent through all of its relays.
-const UNRESPONSIVE_AFTER: Duration = Duration::from_secs(1);
 
 /// Time between the arrival of a packet and the check whether QUIC has found an acknowledgement in it.
 const ACK_CHECK_DELAY: Duration = Duration::from_millis(20);
@@ -318,7 +316,7 @@ impl State {
 }
 
 fn is_recent(time: Option<Instant>, now: Instant) -> bool {
-    time.is_some_and(|time| now.saturating_duration_since(time) < UNRESPONSIVE_AFTER)
+    time.is_some_and(|time| now.saturating_duration_since(time) < Grade::Failed.after(Duration::ZERO))
 }
 
 impl Relay {

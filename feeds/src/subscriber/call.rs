@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use distribute::__companion::{Grade, response_time};
 use distribute::__companion::{Backoff, BackoffPolicy};
 use distribute::MailboxId;
 use distribute::error::{CallError, SendError};
@@ -15,7 +16,6 @@ use distribute::rpc::{RequestSender, ResponseStream};
 use tokio::sync::watch;
 use tokio::time::{Instant, Sleep, sleep, timeout};
 
-use super::start::response_timeout;
 use super::state::State;
 use crate::TARGET;
 use crate::protocol::{FOLLOW, Follow, Hello, OLD_FOLLOW, Open, Request, Response, Violation};
@@ -133,7 +133,7 @@ async fn open(state: &State, publisher: &MailboxId, method: Follow) -> Result<St
 
 async fn call(state: &State, publisher: &MailboxId, takes_late_hello: bool) -> Result<Ending, Failure> {
     let asked = state.now();
-    let due = asked + response_timeout(&state.node, publisher.node());
+    let due = asked + response_time(&state.node, publisher.node(), Grade::Silent);
     let (requests, mut responses) = match open(state, publisher, FOLLOW).await {
         Err(CallError::NoSuchMethod(_)) => {
             let streams = open(state, publisher, OLD_FOLLOW).await?;

@@ -5,8 +5,8 @@ use std::future::poll_fn;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use distribute::__companion::{round_trip, silence};
-use distribute::{MailboxId, Node, NodeId};
+use distribute::__companion::{Grade, response_time, round_trip, silence};
+use distribute::{MailboxId, Node};
 use tokio::time::timeout;
 
 use super::state::State;
@@ -16,11 +16,7 @@ use crate::protocol::SubscriptionId;
 /// Least time between two checks of the publishers. It grows with the wait.
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
-/// A node is unresponsive if it acknowledges no packet for this time and some round trips.
-const RESPONSE_TIMEOUT: Duration = Duration::from_millis(400);
-const RESPONSE_ROUND_TRIPS: u32 = 4;
-
-/// The same for a node without a connection, which may need a relay.
+/// Time after which a node without a connection is silent. It may need a relay.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 const CONNECT_ROUND_TRIPS: u32 = 20;
 
@@ -40,15 +36,10 @@ pub(crate) async fn wait(state: &State, id: SubscriptionId) -> Result<(), FeedEr
     }
 }
 
-/// Returns the time after which a connected peer counts as unresponsive.
-pub(crate) fn response_timeout(node: &Node, peer: &NodeId) -> Duration {
-    RESPONSE_TIMEOUT + RESPONSE_ROUND_TRIPS * round_trip(node, peer)
-}
-
 fn retain_unresponsive(node: &Node, publishers: &mut Vec<MailboxId>, waited: Duration) {
     let longest = LazyCell::new(|| node.sessions().iter().map(|peer| round_trip(node, peer)).max().unwrap_or_default());
     publishers.retain(|publisher| match silence(node, publisher.node()) {
-        Some(silence) => silence.min(waited) >= response_timeout(node, publisher.node()),
+        Some(silence) => silence.min(waited) >= response_time(node, publisher.node(), Grade::Silent),
         None => waited >= CONNECT_TIMEOUT + CONNECT_ROUND_TRIPS * *longest,
     });
 }

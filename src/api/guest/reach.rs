@@ -76,7 +76,7 @@ impl Watcher {
         if is_suspicious || lock(self.impairment()).is_in_doubt(live) {
             for other in others.into_iter().step_by(live.div_ceil(MAX_PINGS)) {
                 let member = self.member.clone();
-                pings.start(Box::pin(async move { member.ping(other.id.name(), INTERVAL).await.is_ok() }));
+                pings.start(Box::pin(async move { member.responds(&other.id, INTERVAL).await }));
             }
             for check in &*lock(&self.checks.0) {
                 checks.start(check());

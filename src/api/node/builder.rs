@@ -420,7 +420,7 @@ impl NodeBuilder {
     /// shows which connections are in the tunnel.
     ///
     /// Sessions and running calls continue after each of these events, within their own timeouts:
-    /// - If UDP packets to a member are not acknowledged for 0.5 s, or for three round trips on a long path, the node
+    /// - If UDP packets to a member are not acknowledged for 0.4 s and four round trips, the node
     ///   moves its connections with that member into the tunnel. It tests UDP again at intervals of 5 to 60 s, and
     ///   moves them back when a test succeeds.
     /// - If the WebSocket closes, receives nothing for 3 s, or cannot write for 30 s, the node opens another one. It

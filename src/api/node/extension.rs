@@ -9,7 +9,8 @@ use crate::config::{Config, Role};
 use crate::id::NodeId;
 use crate::shared::backoff::{Backoff, BackoffPolicy};
 use crate::shared::lifecycle::{Duty, Phase};
-use crate::util::clock::{Clock, now};
+use crate::transport::path::grade::Grade;
+use crate::util::clock::Clock;
 use crate::util::sync::lock;
 use crate::wire::Purpose;
 
@@ -148,11 +149,20 @@ pub fn round_trip(node: &Node, peer: &NodeId) -> Duration {
 /// Returns the time since a peer has last acknowledged a packet, or `None` without a connection.
 #[doc(hidden)]
 pub fn silence(node: &Node, peer: &NodeId) -> Option<Duration> {
-    if node.shared().is_own(peer) {
-        return Some(Duration::ZERO);
-    }
-    let session = node.shared().session(peer.name()).filter(|session| session.peer == *peer)?;
-    Some(now().saturating_duration_since(session.connection()?.transport().last_ack()?))
+    node.shared().silence(peer)
+}
+
+/// Returns the time without an acknowledgement after which a peer has a grade.
+#[doc(hidden)]
+pub fn response_time(node: &Node, peer: &NodeId, grade: Grade) -> Duration {
+    grade.after(round_trip(node, peer))
+}
+
+/// Pings a peer, and returns whether it acknowledges any packet within the limit. The future does not keep the node running.
+#[doc(hidden)]
+pub fn responds(node: &Node, peer: NodeId, limit: Duration) -> impl Future<Output = bool> + Send + use<> {
+    let shared = node.shared().clone();
+    async move { shared.responds(&peer, limit).await }
 }
 
 /// Returns whether a member has left, was superseded, or has died with a closed port. Other dead members may still run.

@@ -19,14 +19,12 @@ use crate::shared::Shared;
 use crate::shared::backoff::{Backoff, BackoffPolicy};
 use crate::transport::Connection;
 use crate::transport::connection::Progress;
+use crate::transport::path::grade::Grade;
 use crate::transport::tunnel::channels::Channels;
 use crate::transport::tunnel::routes::Route;
 use crate::util::sync::lock;
 use crate::wire::tunnel::{ChannelId, TunnelFrame};
 use crate::wire::{CloseCode, Purpose};
-
-/// Time without an acknowledgement after which UDP has stalled. On long paths it is three round trips.
-const MIN_STALL: Duration = Duration::from_millis(500);
 
 const STALL_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -79,7 +77,7 @@ impl Watched {
             None => (progress.frames_sent > self.progress.frames_sent).then_some(0),
         };
         self.progress = progress;
-        self.waiting_checks.is_some_and(|checks| checks * STALL_CHECK_INTERVAL >= MIN_STALL.max(3 * progress.rtt))
+        self.waiting_checks.is_some_and(|checks| checks * STALL_CHECK_INTERVAL >= Grade::Silent.after(progress.rtt))
     }
 }
 

@@ -5,16 +5,11 @@
 
 use std::time::{Duration, Instant};
 
+use super::grade::Grade;
 use super::losses::Losses;
 
-/// Time for which a peer may delay an acknowledgement (RFC 9000, section 18.2).
-const MAX_ACK_DELAY: Duration = Duration::from_millis(25);
-
-/// Number of expected acknowledgements whose absence is a stall. QUIC repeats a lost packet after about one.
-const MISSED_ACKS: u32 = 3;
-
 /// Time without an acknowledgement after which a path without delay is stalled.
-pub(crate) const MIN_STALL: Duration = MAX_ACK_DELAY.saturating_mul(MISSED_ACKS);
+pub(crate) const MIN_STALL: Duration = Grade::Stalled.after(Duration::ZERO);
 
 /// Longest round trip of a path with [`AckRate::Sparse`].
 pub(crate) const SHORT_PATH: Duration = Duration::from_millis(2);
@@ -95,7 +90,7 @@ impl Acks {
     pub(crate) fn delivery(&self, now: Instant) -> Delivery {
         let Some(ack) = self.newest else { return Delivery::Quiet };
         let since = self.unacknowledged.map_or(ack.received, |(first, _)| first.max(ack.received));
-        let until = since + MIN_STALL + ack.rtt * MISSED_ACKS;
+        let until = since + Grade::Stalled.after(ack.rtt);
         match self.unacknowledged {
             _ if now < until => Delivery::WorksUntil(until),
             Some(_) => Delivery::Stalled,

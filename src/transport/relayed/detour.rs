@@ -25,6 +25,7 @@ use quinn::{AsyncUdpSocket, UdpPoller};
 
 use super::{MAX_ARRIVED, RelayedSocket, is_recent};
 use crate::transport::packets::{canonical, for_socket, is_established};
+use crate::transport::path::grade::Grade;
 use crate::util::clock::now;
 use crate::util::sync::lock;
 use crate::wire::membership::ShortId;
@@ -32,9 +33,6 @@ use crate::wire::relay::DetourPacket;
 
 /// Number of packets that must cause a response. Fewer may all be acknowledgements.
 const MIN_UNANSWERED: u32 = 3;
-
-/// Minimum time without a response after which this node is cut off. On long paths, it is three round trips.
-const MIN_SILENCE: Duration = Duration::from_millis(500);
 
 /// Time for which a cut-off node waits for the direct path before it replaces the connection.
 const REPLACE_DELAY: Duration = Duration::from_secs(5);
@@ -139,7 +137,7 @@ impl Detours {
     pub(crate) fn check(&self, peer: ShortId, address: SocketAddr, rtt: Duration, now: Instant) -> PathState {
         let mut state = lock(&self.state);
         let path = self.keep(&mut state, peer, address, now);
-        if path.unanswered.1.is_some_and(|since| since + MIN_SILENCE.max(3 * rtt) <= now) {
+        if path.unanswered.1.is_some_and(|since| since + Grade::Silent.after(rtt) <= now) {
             path.cut_off_since.get_or_insert(now);
         }
         // The relay has failed, or the peer is of a release without this detour.

@@ -217,7 +217,7 @@ async fn late_acknowledgement_does_not_count_as_recent() {
     assert!(!is_recent(last(), now()));
 }
 
-/// The round trip exceeds [`UNRESPONSIVE_AFTER`], but acknowledgements arrive all the time during a transfer.
+/// The round trip exceeds the least time of [`Grade::Failed`], but acknowledgements arrive all the time during a transfer.
 #[tokio::test(start_paused = true)]
 #[cfg_attr(not(feature = "_slow-tests"), ignore = "slow")]
 async fn transfer_on_a_slow_path_uses_one_relay() {

@@ -3,13 +3,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use distribute::__companion::has_ended;
+use distribute::__companion::{Grade, has_ended, response_time};
 use distribute::error::CallError;
 use distribute::membership::MemberState;
 use distribute::{Node, NodeId};
 
 use super::Server;
-use super::reach::{Reach, Side, response_time};
+use super::reach::{Reach, Side};
 use super::shared::Shared;
 use crate::queue::lost_runs::{self, Loss};
 use crate::queue::protocol::work::{MAX_PARTITION, REPORT, Report, Verdict};
@@ -92,7 +92,7 @@ async fn forward(host: &Shards, reach: &Reach, report: Report) -> Option<Verdict
     let has_waited = report.absence >= MAX_PARTITION;
     let may_take_jobs = || has_waited || reach.side() == Some(Side::Minority);
     let report = Report { is_forwarded: true, ..report };
-    let call = working().map(|node| node.call(&owner, REPORT, report).timeout(response_time(&node, &owner)))?;
+    let call = working().map(|node| node.call(&owner, REPORT, report).timeout(response_time(&node, &owner, Grade::Failed)))?;
     match call.await {
         Ok(verdict) => Some(verdict),
         Err(CallError::ShuttingDown) => None,

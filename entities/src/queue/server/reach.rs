@@ -5,14 +5,13 @@ use std::cmp::Ordering;
 use std::sync::Mutex;
 use std::time::Duration;
 
-use distribute::__companion::{has_ended, round_trip};
-use distribute::{Node, NodeId};
+use distribute::__companion::{Grade, has_ended, responds, response_time};
+use distribute::NodeId;
 use futures_util::future::join_all;
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
 use crate::lock;
-use crate::router::STEP_ROUND_TRIPS;
 use crate::shards::Shards;
 use crate::stats::{HostStatus, ListedHost};
 
@@ -56,11 +55,6 @@ impl Reach {
     }
 }
 
-/// Returns the time in which another host must respond.
-pub(super) fn response_time(node: &Node, host: &NodeId) -> Duration {
-    Duration::from_secs(1) + STEP_ROUND_TRIPS * round_trip(node, host)
-}
-
 async fn check(host: &Shards) -> Option<Side> {
     let node = host.node.upgrade()?;
     let may_own = |listed: &ListedHost| {
@@ -69,8 +63,9 @@ async fn check(host: &Shards) -> Option<Side> {
     };
     let mut pings = Vec::new();
     for ListedHost { node: other, .. } in host.stats().hosts.into_iter().filter(may_own) {
-        let ping = node.ping(other.name()).timeout(2 * response_time(&node, &other)).into_future();
-        pings.push(async move { ping.await.is_ok() || !still_counts(host, &other) });
+        // Once for a dial, and once for the ping.
+        let ping = responds(&node, other.clone(), 2 * response_time(&node, &other, Grade::Failed));
+        pings.push(async move { ping.await || !still_counts(host, &other) });
     }
     drop(node);
     let results = join_all(pings).await;

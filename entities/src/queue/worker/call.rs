@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use distribute::__companion::{round_trip, silence};
+use distribute::__companion::{Grade, response_time, round_trip, silence};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use tokio::time::{Instant, timeout};
@@ -21,10 +21,9 @@ use crate::{BoxFuture, lock};
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(900);
 const HEARTBEAT_OUTCOMES: usize = 512;
 
-/// Time in which the host must acknowledge a packet, and the round trips that extend it and the grace. The worker then
-/// gives up the call, so that it can use its room for other hosts, and report through them.
-const RESPONSE_TIME: Duration = Duration::from_secs(1);
-const ROUND_TRIPS: u32 = 6;
+/// Number of round trips that extend the grace. It is no [`Grade`], because a job runs twice if its grace ends before the worker
+/// has reported.
+const GRACE_ROUND_TRIPS: u32 = 6;
 
 pub(super) struct Call<'a, 'b> {
     worker: &'a Worker,
@@ -159,7 +158,8 @@ impl<'a, 'b> Call<'a, 'b> {
         Ok(())
     }
 
-    /// Uses the acknowledgements of QUIC, because a response may wait behind large jobs.
+    /// Gives up a failed host, so that the worker can use its room for other hosts, and report through them. Uses the
+    /// acknowledgements of QUIC, because a response may wait behind large jobs.
     fn check_host(&mut self, now: Instant) -> Result<(), Ended> {
         let Some((first, last)) = self.unacknowledged else { return Ok(()) };
         let acknowledged_at = self.acknowledged_at();
@@ -169,7 +169,7 @@ impl<'a, 'b> Call<'a, 'b> {
         } else if acknowledged_at >= Some(first) {
             self.jobs.contact = first;
             self.unacknowledged = Some((last, last));
-        } else if now >= first + RESPONSE_TIME + self.path_time() {
+        } else if now >= first + self.response_time() {
             tracing::debug!(target: TARGET, host = %self.streams.host, "worker gives up an unresponsive host");
             *lock(&self.worker.unresponsive) = Some((self.streams.host.clone(), now));
             return Err(Ended);
@@ -182,8 +182,12 @@ impl<'a, 'b> Call<'a, 'b> {
         Instant::now().checked_sub(silence)
     }
 
+    fn response_time(&self) -> Duration {
+        self.worker.node().map_or(Duration::ZERO, |node| response_time(&node, &self.streams.host, Grade::Failed))
+    }
+
     fn path_time(&self) -> Duration {
-        self.worker.node().map_or(Duration::ZERO, |node| ROUND_TRIPS * round_trip(&node, &self.streams.host))
+        self.worker.node().map_or(Duration::ZERO, |node| GRACE_ROUND_TRIPS * round_trip(&node, &self.streams.host))
     }
 
     async fn on_response(&mut self, response: ToWorker) -> Result<(), Ended> {
