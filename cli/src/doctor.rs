@@ -4,6 +4,7 @@ mod capabilities;
 mod entities;
 mod finding;
 mod guests;
+mod issues;
 mod offline;
 mod outsiders;
 mod paths;
@@ -119,11 +120,9 @@ async fn examine(
     }
     findings.extend(members.iter().filter_map(|member| state(member, reachable.contains(member.id.name()))));
     findings.extend(reports.iter().flat_map(|(name, report)| condition(name, report)));
-    findings.extend(issues(&reports));
     // A member that the user has selected is expected to respond.
-    if selected.is_empty() {
-        offline::excuse(findings, &members, &reachable);
-    }
+    let offline = if selected.is_empty() { offline::find(&members, &reachable) } else { Vec::new() };
+    offline::excuse(findings, &offline);
     findings.extend(differences(&reports));
     let inspected: Vec<_> = reports.keys().collect();
     findings.extend(capabilities::findings(cluster, &reachable, &inspected).await);
@@ -150,10 +149,10 @@ async fn examine(
         }
     }
 
-    let pairs = each(reports.into_keys(), async |from| check_pairs(cluster, from, &reachable).await).await;
+    let pairs = each(reports.keys().cloned(), async |from| check_pairs(cluster, from, &reachable).await).await;
     let pairs = pairs.into_iter().flat_map(|(_, findings)| findings);
     findings.extend(pairs.filter(|finding| finding.cause != DIRECT || !selected.is_empty()));
-    paths::merge_reports(findings);
+    issues::add(findings, reports.values().map(|report| &report.info), &offline);
     Ok(members.len())
 }
 
@@ -357,22 +356,6 @@ fn condition(name: &NodeName, report: &Report) -> Vec<Finding> {
         }
     }
     findings
-}
-
-/// Returns the issues that the members know, each with the members that report it.
-fn issues(reports: &BTreeMap<NodeName, Report>) -> Vec<Finding> {
-    let mut issues: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
-    for (name, report) in reports {
-        for issue in &report.info.issues {
-            issues.entry(issue).or_default().push(name.as_str());
-        }
-    }
-    let issues = issues.into_iter().map(|(issue, members)| {
-        let advice = "The documentation of `membership::HealthIssue` explains the causes.";
-        let subject = some_of(&members);
-        paths::recognize(&subject, issue).unwrap_or_else(|| Finding::new(Warning, "reported", subject, issue, advice))
-    });
-    issues.collect()
 }
 
 /// UDP payload that fits every usual path: an MTU of 1300 minus the headers.

@@ -1,5 +1,6 @@
 //! The inspection service, which each node serves.
 
+pub(crate) mod issues;
 pub(crate) mod page;
 pub(crate) mod types;
 pub(crate) mod untyped;
@@ -10,6 +11,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, SystemTime};
 
+use self::issues::IssueInfo;
 use self::page::{Page, PageRequest, Selection};
 use self::types::{Activity, ElectionInfo, GroupInfo, LimitUsage, MailboxInfo, NameInfo, NodeInfo, SessionInfo};
 use self::untyped::Signature;
@@ -232,6 +234,7 @@ impl Inspection for Inspector {
     async fn node(&self) -> NodeInfo {
         let shared = self.begin_call();
         let stats = stats::node_stats(&shared);
+        let health = health(&shared);
         NodeInfo {
             id: shared.id(),
             cluster: shared.cluster.as_str().to_owned(),
@@ -239,8 +242,9 @@ impl Inspection for Inspector {
             time: SystemTime::now(),
             uptime: stats.uptime,
             ready: shared.names.is_ready(),
-            issues: health(&shared).issues().iter().map(ToString::to_string).collect(),
+            issues: health.issues().iter().map(ToString::to_string).collect(),
             limits: limits(&shared, &stats),
+            issue_details: health.issues().iter().map(IssueInfo::of).collect(),
         }
     }
 

@@ -8,19 +8,16 @@ use distribute::membership::Member;
 use super::finding::Finding;
 use super::finding::Severity::Note;
 
-/// Beginnings of the issues that list unresponsive members.
-const ISSUES: [&str; 2] = ["suspected members: ", "members declared dead within the last minute: "];
-
-/// Replaces the findings about the absence of such members by one note for each.
-pub(super) fn excuse(findings: &mut BTreeSet<Finding>, members: &[Member], reachable: &[NodeName]) {
+/// Returns the names of such members.
+pub(super) fn find<'a>(members: &'a [Member], reachable: &[NodeName]) -> Vec<&'a str> {
     let outbound_only = members.iter().filter(|member| member.outbound_only).map(|member| member.id.name());
-    let offline: Vec<_> = outbound_only.filter(|name| !reachable.contains(name)).map(NodeName::as_str).collect();
+    outbound_only.filter(|name| !reachable.contains(name)).map(NodeName::as_str).collect()
+}
+
+/// Replaces the findings about the absence of these members by one note for each.
+pub(super) fn excuse(findings: &mut BTreeSet<Finding>, offline: &[&str]) {
     findings.retain(|finding| match finding.cause {
         "no-response" | "suspected" => !offline.contains(&finding.subject.as_str()),
-        "reported" => {
-            let listed = ISSUES.iter().find_map(|issue| finding.text.strip_prefix(issue));
-            !listed.is_some_and(|names| names.split(", ").all(|name| offline.contains(&name)))
-        }
         _ => true,
     });
     let text =

@@ -10,6 +10,7 @@ use bytes::Bytes;
 use distribute_macros::Message;
 use serde::{Deserialize, Serialize};
 
+use super::issues::IssueInfo;
 use crate::api::message::types::Message as MessageTrait;
 use crate::api::stats::{PeerStats, Route};
 use crate::event_log::RecentEvent;
@@ -20,7 +21,7 @@ use crate::shared::method_stats::MethodStats;
 
 /// State of a node.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, Message)]
-#[message(crate = crate, tag = "distribute.inspection.node")]
+#[message(crate = crate, tag = "distribute.inspection.node", version = 2, readable_since = 1, previous = NodeInfoV1)]
 #[non_exhaustive]
 pub struct NodeInfo {
     /// Name and generation of the node.
@@ -39,6 +40,31 @@ pub struct NodeInfo {
     pub issues: Vec<String>,
     /// Usage of limits.
     pub limits: Vec<LimitUsage>,
+    /// An entry for each of the [`issues`](Self::issues), in the same order. Use it instead of parsing their texts. Empty for a
+    /// node before version 0.1.5.
+    #[serde(default)]
+    pub issue_details: Vec<IssueInfo>,
+}
+
+/// [`NodeInfo`] before version 0.1.5.
+#[derive(Serialize, Deserialize, Message)]
+#[message(crate = crate, tag = "distribute.inspection.node")]
+struct NodeInfoV1 {
+    id: NodeId,
+    cluster: String,
+    version: String,
+    time: SystemTime,
+    uptime: Duration,
+    ready: bool,
+    issues: Vec<String>,
+    limits: Vec<LimitUsage>,
+}
+
+impl From<NodeInfoV1> for NodeInfo {
+    fn from(old: NodeInfoV1) -> Self {
+        let NodeInfoV1 { id, cluster, version, time, uptime, ready, issues, limits } = old;
+        Self { id, cluster, version, time, uptime, ready, issues, limits, issue_details: Vec::new() }
+    }
 }
 
 /// Usage of a limit of a node.

@@ -1,0 +1,172 @@
+//! The issues that members report in their health.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use distribute::NodeName;
+use distribute::inspect::{IssueKind, NodeInfo};
+
+use super::finding::Finding;
+use super::finding::Severity::Warning;
+use super::paths;
+use crate::output::some_of;
+
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Issue<'a> {
+    text: &'a str,
+    kind: IssueKind,
+    peers: Vec<&'a str>,
+    error: Option<&'a str>,
+}
+
+impl<'a> Issue<'a> {
+    fn all_of(node: &'a NodeInfo) -> Vec<Self> {
+        if node.issue_details.len() != node.issues.len() {
+            return node.issues.iter().map(|text| Self::of_older_node(text)).collect();
+        }
+        let issues = node.issues.iter().zip(&node.issue_details).map(|(text, details)| Self {
+            text,
+            kind: details.kind,
+            peers: details.peers.iter().map(NodeName::as_str).collect(),
+            error: details.error.as_deref(),
+        });
+        issues.collect()
+    }
+
+    /// Nodes before 0.1.5 send only the text, which no longer changes.
+    fn of_older_node(text: &'a str) -> Self {
+        let issue = |kind, peers, error| Self { text, kind, peers, error };
+        if let Some(names) = text.strip_prefix("suspected members: ") {
+            return issue(IssueKind::Suspected, names.split(", ").collect(), None);
+        }
+        if let Some(names) = text.strip_prefix("members declared dead within the last minute: ") {
+            return issue(IssueKind::Died, names.split(", ").collect(), None);
+        }
+        if let Some((peer, error)) = text.split_once(" is reachable only through a relay: ") {
+            return issue(IssueKind::Relayed, vec![peer], Some(error));
+        }
+        let kind = match text.strip_prefix("no direct path to ") {
+            Some(fault) if fault.contains(": this host cannot send to ") => IssueKind::CannotSend,
+            Some(fault) if fault.contains(" responds from another address, ") => IssueKind::WrongSource,
+            _ => IssueKind::Other,
+        };
+        issue(kind, Vec::new(), None)
+    }
+}
+
+/// Adds the issues of these nodes, unless other findings cover them. The absence of the `excused` members is no issue.
+pub(super) fn add<'a>(
+    findings: &mut BTreeSet<Finding>,
+    nodes: impl IntoIterator<Item = &'a NodeInfo>,
+    excused: &[&str],
+) {
+    let mut reporters: BTreeMap<&str, (Issue<'_>, Vec<&str>)> = BTreeMap::new();
+    for node in nodes {
+        for issue in Issue::all_of(node) {
+            let (_, members) = reporters.entry(issue.text).or_insert((issue, Vec::new()));
+            members.push(node.id.name().as_str());
+        }
+    }
+    for (issue, members) in reporters.into_values() {
+        add_issue(findings, &issue, &members, excused);
+    }
+}
+
+fn add_issue(findings: &mut BTreeSet<Finding>, issue: &Issue<'_>, members: &[&str], excused: &[&str]) {
+    let subject = some_of(members);
+    let finding = match issue.kind {
+        IssueKind::Suspected | IssueKind::Died if issue.peers.iter().all(|peer| excused.contains(peer)) => return,
+        IssueKind::Relayed | IssueKind::NoPath if add_to_pairs(findings, issue, members) => return,
+        IssueKind::CannotSend => paths::cannot_send(subject, &issue.text.replacen("this host", "its host", 1)),
+        IssueKind::WrongSource => paths::wrong_source(subject, issue.text),
+        _ => {
+            let advice = "The documentation of `membership::HealthIssue` explains the causes.";
+            Finding::new(Warning, "reported", subject, issue.text, advice)
+        }
+    };
+    findings.insert(finding);
+}
+
+/// Adds the error of a failed path to the findings of its pairs. Returns false unless each member has such a finding.
+fn add_to_pairs(findings: &mut BTreeSet<Finding>, issue: &Issue<'_>, members: &[&str]) -> bool {
+    let (&[peer], Some(error)) = (&issue.peers[..], issue.error) else { return false };
+    let pair_of = |member| {
+        let subject = format!("{member} -> {peer}");
+        findings.iter().find(|finding| finding.cause == "unreachable-pair" && finding.subject == subject).cloned()
+    };
+    let Some(pairs) = members.iter().map(pair_of).collect::<Option<Vec<_>>>() else { return false };
+    for pair in pairs {
+        findings.remove(&pair);
+        findings.insert(Finding { text: format!("{} ({error})", pair.text), ..pair });
+    }
+    true
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::{Duration, SystemTime};
+
+    use serde_json::{Value, json};
+
+    use super::super::finding::Severity::Problem;
+    use super::*;
+
+    fn node(name: &str, issue: &str, details: Option<Value>) -> NodeInfo {
+        let mut info = json!({
+            "id": { "name": format!("{name}@h:1"), "generation": 1 },
+            "cluster": "default",
+            "version": "",
+            "time": SystemTime::UNIX_EPOCH,
+            "uptime": Duration::ZERO,
+            "ready": true,
+            "issues": [issue],
+            "limits": [],
+        });
+        if let Some(details) = details {
+            info["issue_details"] = json!([details]);
+        }
+        serde_json::from_value(info).unwrap()
+    }
+
+    fn summary(findings: &BTreeSet<Finding>) -> Vec<String> {
+        let mut lines: Vec<_> = findings.iter().map(|it| format!("{} {}: {}", it.cause, it.subject, it.text)).collect();
+        lines.sort();
+        lines
+    }
+
+    #[test]
+    fn failed_path_is_reported_only_if_no_finding_names_its_pair() {
+        let pair = |subject| Finding::new(Problem, "unreachable-pair", subject, "ping failed", "");
+        let mut findings = BTreeSet::from([pair("a@h:1 -> c@h:1"), pair("b@h:1 -> c@h:1")]);
+        let details = json!({ "kind": "NoPath", "peers": ["c@h:1"], "error": "new" });
+        let nodes = [
+            node("a", "any text", Some(details.clone())),
+            node("b", "c@h:1 is reachable only through a relay: old", None),
+            node("d", "another text", Some(details)),
+        ];
+        add(&mut findings, &nodes, &[]);
+        assert_eq!(
+            summary(&findings),
+            [
+                "reported d@h:1: another text",
+                "unreachable-pair a@h:1 -> c@h:1: ping failed (new)",
+                "unreachable-pair b@h:1 -> c@h:1: ping failed (old)",
+            ]
+        );
+    }
+
+    #[test]
+    fn absence_of_excused_members_is_not_reported() {
+        let nodes = [
+            node("a", "any text", Some(json!({ "kind": "Died", "peers": ["x@h:1"], "error": null }))),
+            node("b", "suspected members: x@h:1", None),
+            node("c", "suspected members: x@h:1, y@h:1", None),
+            node("d", "a new issue", Some(json!({ "kind": "Later", "peers": ["x@h:1"], "error": null }))),
+        ];
+        let mut findings = BTreeSet::new();
+        add(&mut findings, &nodes, &["x@h:1"]);
+        assert_eq!(
+            summary(&findings),
+            ["reported c@h:1: suspected members: x@h:1, y@h:1", "reported d@h:1: a new issue"]
+        );
+    }
+}
