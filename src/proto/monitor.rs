@@ -13,7 +13,7 @@
 //! A monitor that continues without a session is transferred to the next session. Its node is redialled as long as it
 //! is a live member.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -227,7 +227,7 @@ struct PeerMonitors {
 /// Reasons why the most recently ended generations are down.
 #[derive(Debug, Default)]
 struct EndedNodes {
-    reasons: BTreeMap<NodeId, DownReason>,
+    reasons: HashMap<NodeId, DownReason>,
     order: VecDeque<NodeId>,
 }
 

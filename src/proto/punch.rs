@@ -19,7 +19,7 @@
 //! A peer could name the addresses of others, so the number of attempts is limited, per peer and in total. Only
 //! the relays of this node determine its own public address.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
@@ -121,7 +121,7 @@ pub(crate) enum Report {
 pub(crate) struct PunchStats {
     pub(crate) succeeded: u64,
     pub(crate) failed: u64,
-    reasons: BTreeMap<NodeName, RelayReason>,
+    reasons: HashMap<NodeName, RelayReason>,
 }
 
 impl PunchStats {
@@ -149,7 +149,7 @@ pub(crate) struct HolePunching {
     /// Addresses of this machine.
     local: Vec<SocketAddr>,
     /// Address of this node as seen by each directly connected peer.
-    observed: BTreeMap<NodeName, SocketAddr>,
+    observed: HashMap<NodeName, SocketAddr>,
     relays: Vec<NodeName>,
     peers: BTreeMap<NodeName, Peer>,
     /// Time of the next step for each peer.
@@ -198,7 +198,7 @@ impl HolePunching {
             own,
             is_enabled,
             local: Vec::new(),
-            observed: BTreeMap::new(),
+            observed: HashMap::new(),
             relays: Vec::new(),
             peers: BTreeMap::new(),
             steps: Deadlines::new(),

@@ -11,8 +11,8 @@ use bytes::Bytes;
 use quinn::{ConnectionError, TransportErrorCode as Code, VarInt};
 
 use super::path::acks::Delivery;
-use super::path::grade::Grade;
 use super::path::congestion::Congestion;
+use super::path::grade::Grade;
 use super::streams::Windows;
 pub(crate) use super::streams::{Receiver, Sender, StreamError};
 use super::tls::{self, Credentials, PeerCertificate, Tls};

@@ -103,6 +103,30 @@ async fn cut_pair_is_relayed_and_reported_until_it_heals() {
     assert_eq!(log.with_message("member reachable directly again").len(), 2);
 }
 
+/// Three of eleven members are in one site, and the others overseas.
+#[tokio::test(start_paused = true)]
+#[cfg(feature = "slow")]
+async fn cut_pair_of_one_site_uses_the_relay_of_that_site() {
+    for seed in seeds(3..4) {
+        let world = world(seed);
+        let site = [0, 1, 2].map(|at| ((5 * (seed + 10) + at) % 11 + 1) as u8);
+        for near in site {
+            for far in (1..=11).filter(|host| !site.contains(host)) {
+                let overseas = Conditions::default().latency(millis(75));
+                world.network.set_conditions_between(ip(near), ip(far), overseas.clone());
+                world.network.set_conditions_between(ip(far), ip(near), overseas);
+            }
+        }
+        let nodes = serve(world.cluster(11).await);
+        let [a, b, _] = site.map(|host| &nodes[usize::from(host) - 1]);
+        keep_calling(a, b, 1, secs(20)).await;
+        world.network.cut(ip(site[0]), ip(site[1]));
+        keep_calling(a, b, 1, secs(15)).await;
+        assert!(is_relayed(a, b));
+        assert!(keep_calling(a, b, 1, secs(5)).await < millis(20), "seed {seed}");
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn cut_fails_calls_without_the_switch() {
     let world = World::new(2);

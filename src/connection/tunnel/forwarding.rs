@@ -3,7 +3,7 @@
 //! A channel leads only to an address at which the server itself has authenticated the member. Otherwise a member could
 //! advertise the address of any UDP service in the network of the server, and reach it through a tunnel.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::convert::Infallible;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -97,7 +97,7 @@ pub(super) struct Forwarder {
     own: Option<(ChannelId, Route)>,
     others: BTreeMap<NodeName, Channel>,
     /// The latest lookup for each member. An earlier one may end later, with an outdated result.
-    latest: BTreeMap<NodeName, tokio::task::Id>,
+    latest: HashMap<NodeName, tokio::task::Id>,
     lookups: JoinSet<Lookup>,
 }
 
@@ -117,7 +117,7 @@ impl Forwarder {
         let endpoint = shared.endpoint().ok_or(io::ErrorKind::NotConnected)?;
         let exit = Arc::new(Exit::bind(&endpoint, channels.clone())?);
         let others = BTreeMap::new();
-        let latest = BTreeMap::new();
+        let latest = HashMap::new();
         Ok(Self { shared, addresses, ip, channels, exit, own: None, others, latest, lookups: JoinSet::new() })
     }
 

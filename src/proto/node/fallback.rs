@@ -7,7 +7,7 @@
 //!    node dials the peer through them.
 //! 5. Direct dials continue, and the first successful one replaces the relayed connection.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeSet, HashMap};
 use std::time::{Duration, Instant};
 
 use super::{Node, nat};
@@ -43,7 +43,7 @@ pub(super) struct Fallback {
     /// too, so that the search for a dead member would spread.
     wanted: BTreeSet<NodeName>,
     /// Number of rounds since the last connection.
-    rounds: BTreeMap<NodeName, usize>,
+    rounds: HashMap<NodeName, usize>,
     round_ends: Deadlines<NodeName>,
     redials: Deadlines<NodeName>,
 }
@@ -54,7 +54,7 @@ impl Fallback {
             is_enabled,
             without_path: BTreeSet::new(),
             wanted: BTreeSet::new(),
-            rounds: BTreeMap::new(),
+            rounds: HashMap::new(),
             round_ends: Deadlines::new(),
             redials: Deadlines::new(),
         }

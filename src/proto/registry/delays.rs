@@ -1,6 +1,6 @@
 //! Response times of peers, which extend the time limits of requests to them.
 
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
 use crate::id::NodeId;
@@ -17,7 +17,7 @@ pub(super) struct Delays {
     /// The configured limits cover shorter response times.
     min_delay: Duration,
     max_allowance: Duration,
-    peers: BTreeMap<NodeId, PeerDelay>,
+    peers: HashMap<NodeId, PeerDelay>,
 }
 
 #[derive(Debug, Default)]
@@ -34,7 +34,7 @@ impl Delays {
     /// No limit exceeds `grant_timeout`, because the votes for a later grant would have expired.
     pub(super) fn new(arbiter_timeout: Duration, grant_timeout: Duration) -> Self {
         let max_allowance = grant_timeout.saturating_sub(arbiter_timeout);
-        Self { min_delay: arbiter_timeout / 4, max_allowance, peers: BTreeMap::new() }
+        Self { min_delay: arbiter_timeout / 4, max_allowance, peers: HashMap::new() }
     }
 
     /// Returns the time that a peer gets in addition to a configured limit.

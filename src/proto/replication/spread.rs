@@ -8,7 +8,7 @@
 //! connection to one of its arbiters, the *hub*. If no arbiter can be dialled, the hub is a client or an outbound-only
 //! node.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::{Duration, Instant};
 
 use super::log::hash_log;
@@ -34,7 +34,7 @@ const HUB_ROUNDS: u64 = 15;
 pub(super) struct Spread {
     /// Empty in a small cluster.
     neighbours: BTreeSet<NodeId>,
-    hubs: BTreeMap<Text, NodeId>,
+    hubs: HashMap<Text, NodeId>,
     /// Logs that have advanced since the last announcement, by scope, each with the peer that sent it.
     advanced: BTreeMap<Text, BTreeMap<NodeId, NodeId>>,
     /// Earliest time of the next announcement.

@@ -1,7 +1,7 @@
 //! Order in which sessions end at the limit. A handshake visits the sessions in this order, up to the first unused one.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use super::{SessionId, SessionRecord};
 use crate::id::{NodeName, Source};
@@ -14,7 +14,7 @@ pub(super) struct EvictionOrder {
     /// Sessions without a connection, by their source and `idle_since`.
     idle: BTreeMap<(Source, u64), NodeName>,
     /// Number of sessions of each source.
-    counts: BTreeMap<Source, usize>,
+    counts: HashMap<Source, usize>,
     by_count: BTreeSet<(Reverse<usize>, Source)>,
     /// Sources with idle sessions, by their number of sessions and their earliest `idle_since`.
     with_idle: BTreeSet<(Reverse<usize>, u64, Source)>,

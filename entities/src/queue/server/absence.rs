@@ -92,7 +92,8 @@ async fn forward(host: &Shards, reach: &Reach, report: Report) -> Option<Verdict
     let has_waited = report.absence >= MAX_PARTITION;
     let may_take_jobs = || has_waited || reach.side() == Some(Side::Minority);
     let report = Report { is_forwarded: true, ..report };
-    let call = working().map(|node| node.call(&owner, REPORT, report).timeout(response_time(&node, &owner, Grade::Failed)))?;
+    let call =
+        working().map(|node| node.call(&owner, REPORT, report).timeout(response_time(&node, &owner, Grade::Failed)))?;
     match call.await {
         Ok(verdict) => Some(verdict),
         Err(CallError::ShuttingDown) => None,
