@@ -19,12 +19,15 @@ const MIN_QUEUE: Duration = Duration::from_millis(5);
 /// It starts anew if the RTT rises by the same factor, because the path has then slowed down.
 const MARGIN: f64 = 1.5;
 
+/// Highest factor for the limit in one round. The least RTT of a round may be an outlier.
+const MAX_GROWTH: f64 = 2.0;
+
 /// With fewer packets, a sender waits for delayed acknowledgements. On a path that is too slow for them, the long target
 /// applies, down to the second number.
 const EFFICIENT_PACKETS: f64 = 16.0;
 const MIN_PACKETS: f64 = 4.0;
 
-/// Share of its best rate that a limited sender must keep. Fewer slow rounds in a row may be due to a pause of a node.
+/// Share of its best rate that a sender with the short target must keep. Fewer slow rounds in a row may be due to a pause of a node.
 const MIN_RATE_SHARE: f64 = 0.875;
 const SLOW_ROUNDS: u8 = 3;
 
@@ -33,7 +36,7 @@ const DRAINING_SHARE: f64 = 0.75;
 
 /// Duration of a first lift, in round trips. It doubles while the cause remains.
 const LIFTED_ROUNDS: u32 = 16;
-const MAX_LIFT: Duration = Duration::from_secs(32);
+const MAX_LIFT: Duration = Duration::from_secs(60);
 
 /// A steady RTT does not show whether the path has room for more, or has become shorter. So the limit is higher by this share in
 /// one of some rounds, and more rarely lower.
@@ -100,6 +103,21 @@ struct Limit {
     slow_rounds: u8,
 }
 
+impl Limit {
+    /// Returns whether a round suggests that the delay is not due to this sender.
+    fn is_slow(&self, sample: Sample, target: Target) -> bool {
+        if sample.least_rtt < self.least_rtt.mul_f64(DRAINING_SHARE) {
+            return false;
+        }
+        if !target.is_long {
+            return sample.least_rtt > target.rtt && sample.rate() < MIN_RATE_SHARE * self.best_rate;
+        }
+        // Senders with the long target take rate from each other. If one gave up for that, it would fill the queue of all.
+        let is_lowest = self.wanted <= MIN_PACKETS * sample.mtu as f64;
+        sample.least_rtt > target.trigger && (is_lowest || sample.rate() < self.best_rate / 2.0)
+    }
+}
+
 #[derive(Clone, Copy, Debug)]
 struct Lift {
     until: Instant,
@@ -143,9 +161,9 @@ impl QueueLimit {
         if sample.least_rtt > target.trigger && self.limit.is_none_or(has_slowed_down) {
             return self.start(sample, target);
         }
-        let gain = self.gain(target);
+        let gain = self.gain(sample, target);
         let Some(limit) = &mut self.limit else { return };
-        let is_draining = sample.least_rtt < limit.least_rtt.mul_f64(DRAINING_SHARE);
+        let is_slow = limit.is_slow(sample, target);
         limit.least_rtt = limit.least_rtt.min(sample.least_rtt);
         let has_queue = sample.least_rtt > target.rtt;
         // An unused limit stays, so that the next transfer does not fill the queue at once.
@@ -153,13 +171,9 @@ impl QueueLimit {
             return;
         }
         limit.best_rate = limit.best_rate.max(sample.rate());
-        // Senders with the long target take rate from each other without leaving it.
-        let tolerated = if target.is_long { target.trigger } else { target.rtt };
-        let has_lost_rate = sample.rate() < MIN_RATE_SHARE * limit.best_rate;
-        let is_slow = has_lost_rate && sample.least_rtt > tolerated && !is_draining;
         limit.slow_rounds = if is_slow { limit.slow_rounds + 1 } else { 0 };
-        let fitting = sample.delivered as f64 * target.rtt.div_duration_f64(sample.least_rtt);
-        let fitting = fitting.max(sample.lowest_limit());
+        let change = target.rtt.div_duration_f64(sample.least_rtt).min(MAX_GROWTH);
+        let fitting = (change * sample.delivered as f64).max(sample.lowest_limit());
         limit.wanted = (gain * fitting).max(sample.lowest_limit());
         if limit.slow_rounds == SLOW_ROUNDS {
             self.lift(sample, target, now);
@@ -197,11 +211,12 @@ impl QueueLimit {
     }
 
     /// Returns the factor for the limit in the next round.
-    fn gain(&self, target: Target) -> f64 {
-        let has_had_more = target.is_long && self.last_rate < (1.0 - PROBE_SHARE) * self.former_rate;
+    fn gain(&self, sample: Sample, target: Target) -> f64 {
+        let has_room = target.is_long && sample.least_rtt < target.trigger;
+        let has_had_more = sample.rate() < (1.0 - PROBE_SHARE) * self.former_rate;
         if self.downward_rounds > 0 && !target.is_long {
             1.0 - PROBE_SHARE
-        } else if has_had_more || self.rounds.is_multiple_of(UPWARD_PROBE_ROUNDS) {
+        } else if (has_room && has_had_more) || self.rounds.is_multiple_of(UPWARD_PROBE_ROUNDS) {
             1.0 + PROBE_SHARE
         } else {
             1.0
@@ -224,8 +239,10 @@ impl QueueLimit {
         let duration = duration.min(MAX_LIFT);
         tracing::debug!(target: "distribute::connection", target = ?target.rtt, ?duration, "queue limit costs rate, and is lifted");
         self.lift = Some(Lift { until: now + duration, duration, is_complete: target.is_long });
-        if let Some(limit) = self.limit.take() {
-            self.base_rtt = self.base_rtt.max(limit.least_rtt);
+        let limit = self.limit.take().expect("only a limit is lifted");
+        self.base_rtt = self.base_rtt.max(limit.least_rtt);
+        if !target.is_long {
+            self.limit = Some(Limit { slow_rounds: 0, ..limit });
         }
     }
 }
@@ -274,10 +291,16 @@ mod tests {
             self.limit.limit.map(|limit| (limit.wanted / MTU as f64).round() as u64)
         }
 
+        fn is_lifted(&self) -> bool {
+            self.limit.lift.is_some_and(|lift| self.now < lift.until)
+        }
+
         /// Runs rounds in which the delay does not depend on the limit, and returns the duration of the lift.
         fn fail(&mut self, rtt: u64) -> Duration {
-            let limits = [400, 200, 100, 50].map(|packets| self.round(packets, rtt).is_some());
-            assert_eq!(limits, [true, true, true, false]);
+            for packets in [400, 190, 100, 50] {
+                self.round(packets, rtt);
+            }
+            assert!(self.is_lifted());
             self.limit.lift.unwrap().duration
         }
     }
@@ -331,6 +354,18 @@ mod tests {
     }
 
     #[test]
+    fn long_target_is_lifted_only_above_its_trigger_and_at_half_of_the_rate() {
+        for (packets, rtt, is_lifted) in [(193, 581, true), (194, 581, false), (100, 580, false)] {
+            let mut sender = Sender::new(40, false);
+            sender.round(400, 600);
+            for _ in 0..SLOW_ROUNDS {
+                sender.round(packets, rtt);
+            }
+            assert_eq!(sender.is_lifted(), is_lifted, "{packets} packets in {rtt} ms");
+        }
+    }
+
+    #[test]
     fn rounds_that_drain_the_queue_are_not_slow() {
         for (rtt, is_limited) in [(1499, true), (1500, false)] {
             let mut sender = Sender::new(40, false);
@@ -343,16 +378,21 @@ mod tests {
     #[test]
     fn limit_is_lifted_after_three_slow_rounds_in_a_row() {
         let mut sender = Sender::limited();
-        let limits = [349, 349, 351, 349, 349, 349].map(|packets| sender.round(packets, 80).is_some());
-        assert_eq!(limits, [true, true, true, true, true, false]);
+        for packets in [349, 349, 351, 349, 349, 349] {
+            assert!(!sender.is_lifted());
+            sender.round(packets, 80);
+        }
+        assert!(sender.is_lifted());
     }
 
     #[test]
     fn path_that_slows_down_lifts_nothing() {
-        for (rtt, is_limited) in [(120, false), (121, true)] {
+        for (rtt, is_lifted) in [(120, true), (121, false)] {
             let mut sender = Sender::limited();
-            let limits = [(); 3].map(|()| sender.round(225, rtt));
-            assert_eq!(limits[2].is_some(), is_limited, "{rtt} ms");
+            for _ in 0..SLOW_ROUNDS {
+                sender.round(225, rtt);
+            }
+            assert_eq!(sender.is_lifted(), is_lifted, "{rtt} ms");
         }
     }
 
@@ -360,7 +400,7 @@ mod tests {
     fn lift_of_the_short_target_leaves_the_long_one() {
         let mut sender = Sender::new(40, true);
         sender.fail(200);
-        assert_eq!(sender.round(400, 580), None);
+        assert_eq!(sender.round(50, 100), Some(125), "twice the data, and an upward probe");
         sender.fail(600);
         assert_eq!(sender.round(400, 2000), None);
     }
@@ -372,7 +412,7 @@ mod tests {
             sender.now += Duration::from_secs(seconds);
             sender.fail(625).as_secs()
         };
-        assert_eq!([0, 10, 20, 61, 62].map(&mut lift_after), [10, 20, 32, 32, 10]);
+        assert_eq!([0, 10, 20, 40, 117, 118].map(&mut lift_after), [10, 20, 40, 60, 60, 10]);
     }
 
     #[test]
@@ -380,6 +420,7 @@ mod tests {
         let mut sender = Sender::new(40, true);
         let lift = sender.fail(200);
         sender.now += lift;
+        sender.limit.limit = None;
         assert_eq!([237, 250].map(|rtt| sender.round(400, rtt)), [None, Some(360)]);
         // The downward probe continues as long as it finds a shorter RTT.
         assert_eq!(sender.round(320, 160), Some(270));
