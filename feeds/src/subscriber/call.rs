@@ -7,8 +7,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use distribute::__companion::{Backoff, BackoffPolicy};
-use distribute::__companion::{Grade, response_time};
+use distribute::__companion::{Backoff, BackoffPolicy, Grade, response_time};
 use distribute::MailboxId;
 use distribute::error::{CallError, SendError};
 use distribute::membership::MemberState;
