@@ -1,4 +1,4 @@
-//! Graceful shutdown of a node. It runs the [phases](Phase) in their order, and `leave` runs the last one.
+//! Graceful shutdown of a node. One task runs the [phases](Phase) in their order, and `leave` runs the last one.
 //!
 //! Workers, gates, hosts, outboxes and publishers each hold a [`Duty`](crate::shared::lifecycle::Duty) of their phase. The
 //! methods and groups of hosts and publishers stay until the node is drained.
@@ -10,7 +10,6 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use tokio::task::JoinHandle;
 use tokio::time::timeout_at;
 
 pub(super) use self::schedule::CLOSING_STEP;
@@ -22,39 +21,17 @@ use crate::shared::commands::{Command, DirectoryCommand};
 use crate::shared::lifecycle::Phase;
 use crate::shared::methods::Work;
 use crate::util::clock::now;
+use crate::util::tasks::spawn_boxed;
 
 /// Time in which the idle actors of a stopped node end.
 const ACTOR_END_TIMEOUT: Duration = Duration::from_millis(100);
-
-/// Runs the last phases in a task of the node, also if the shutdown is dropped before them.
-struct LastPhases {
-    /// `None` once they have started.
-    shared: Option<Arc<Shared>>,
-    schedule: Schedule,
-}
-
-impl LastPhases {
-    fn start(&mut self) -> Option<JoinHandle<()>> {
-        let shared = self.shared.take()?;
-        let schedule = self.schedule;
-        let runtime = shared.runtime.clone();
-        Some(runtime.spawn(async move {
-            shared.hand_over(schedule).await;
-            shared.close(schedule).await;
-        }))
-    }
-}
-
-impl Drop for LastPhases {
-    fn drop(&mut self) {
-        self.start();
-    }
-}
 
 impl Shared {
     /// Runs all phases that leave the actors and the connections running. Returns the number of handlers and actors that
     /// have not finished in time.
     pub(crate) async fn drain(self: &Arc<Self>, hooks: impl Future<Output = ()>, deadline: Instant) -> usize {
+        // An earlier deadline would cut the phases of a running shutdown short.
+        let deadline = self.lifecycle.shutdown().map_or(deadline, |shutdown| shutdown.deadline);
         let mut schedule = Schedule::new(now(), deadline, self.config.shutdown_timeout);
         self.prepare(hooks, deadline).await;
         self.stop_taking_work().await;
@@ -66,20 +43,41 @@ impl Shared {
         running
     }
 
-    /// Runs the whole shutdown. If this future is dropped, the shutdown continues with [`Phase::HandOver`].
-    pub(crate) async fn shut_down(self: &Arc<Self>, hooks: impl Future<Output = ()>, deadline: Instant) {
-        let schedule = Schedule::new(now(), deadline, self.config.shutdown_timeout);
-        self.lifecycle.on_shutdown();
-        let mut last = LastPhases { shared: Some(self.clone()), schedule };
-        self.prepare(hooks, deadline).await;
+    /// Waits for the shutdown. The first call starts it with `task`, which must call [`run_shutdown`](Self::run_shutdown).
+    pub(crate) async fn shut_down(&self, deadline: Instant, task: impl Future<Output = ()> + Send + 'static) {
+        let (shutdown, running) = self.lifecycle.begin_shutdown(deadline);
+        let _waiting = shutdown.callers.subscribe();
+        if let Some(running) = running {
+            let task = async move {
+                task.await;
+                drop(running);
+            };
+            self.in_runtime(|| spawn_boxed(task));
+        }
+        // The task also ends with the runtime of the node, which then stops the node.
+        shutdown.task.closed().await;
+        self.stopped().await;
+    }
+
+    pub(crate) async fn run_shutdown(self: &Arc<Self>, hooks: impl Future<Output = ()>) {
+        let shutdown = self.lifecycle.shutdown().expect("only its task runs the shutdown");
+        let mut schedule = Schedule::new(now(), shutdown.deadline, self.config.shutdown_timeout);
+        self.prepare(hooks, shutdown.deadline).await;
         self.stop_taking_work().await;
         self.mailboxes.actors.reject_calls();
-        let finish_by = last.schedule.begin_finish(now());
-        tokio::join!(biased; self.finish_work(finish_by), self.wait_until(finish_by, self.last_messages_arrived()));
-        self.stop_actors(last.schedule.stop_actors(now())).await;
-        // Fails if the runtime of the node has ended, which also stops the node.
-        let _ = last.start().expect("only the drop starts them again").await;
-        self.stopped().await;
+        let finish_by = schedule.begin_finish(now());
+        let finished = async {
+            tokio::select! {
+                biased;
+                _ = self.finish_work(finish_by) => {}
+                // The process may be about to exit, so the saves of the later phases are more urgent.
+                () = shutdown.callers.closed() => {}
+            }
+        };
+        tokio::join!(biased; finished, self.wait_until(finish_by, self.last_messages_arrived()));
+        self.stop_actors(schedule.stop_actors(now())).await;
+        self.hand_over(schedule).await;
+        self.close(schedule).await;
     }
 
     /// Stops a node that its peers no longer accept, after its running handlers.

@@ -14,6 +14,7 @@
 use std::cell::Cell;
 use std::sync::Arc;
 
+use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::session::handlers::CallState;
@@ -23,7 +24,7 @@ use crate::trace::TraceContext;
 tokio::task_local! {
     static SCOPE: CallScope;
     static ACTOR_CALL: Option<Arc<ReceivedCall>>;
-    static HOOKS: usize;
+    static HOOKS: HookScope;
 }
 
 thread_local! {
@@ -116,12 +117,28 @@ pub(crate) fn actor_call() -> Option<Arc<ReceivedCall>> {
     ACTOR_CALL.try_with(Clone::clone).ok().flatten()
 }
 
-/// Runs a drain hook. `hooks` is the address of the hooks of its node.
-pub(crate) fn within_hooks<F: Future>(hooks: usize, hook: F) -> impl Future<Output = F::Output> {
-    HOOKS.scope(hooks, hook)
+struct HookScope {
+    /// Address of the hooks of its node.
+    hooks: usize,
+    /// Lets the node wait for the hook.
+    running: Cell<Option<watch::Receiver<()>>>,
+}
+
+/// Runs a drain hook.
+pub(crate) fn within_hooks<F: Future>(
+    hooks: usize,
+    running: watch::Receiver<()>,
+    hook: F,
+) -> impl Future<Output = F::Output> {
+    HOOKS.scope(HookScope { hooks, running: Cell::new(Some(running)) }, hook)
 }
 
 /// Returns the address of the hooks to which this task belongs.
 pub(crate) fn hooks() -> Option<usize> {
-    HOOKS.try_with(|hooks| *hooks).ok()
+    HOOKS.try_with(|scope| scope.hooks).ok()
+}
+
+/// Ends the wait of a node for the hook of this task.
+pub(crate) fn exempt_hook() {
+    HOOKS.with(|scope| scope.running.set(None));
 }

@@ -1,8 +1,8 @@
 //! Phases of a node from its start to the end of its task, and the work for which each phase waits.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
 use tokio::sync::watch;
@@ -42,7 +42,18 @@ pub(crate) struct Lifecycle {
     /// Subjects of the unfinished duties.
     duties: watch::Sender<BTreeMap<DutyId, String>>,
     next_duty: AtomicU64,
-    is_shutting_down: AtomicBool,
+    shutdown: OnceLock<Shutdown>,
+}
+
+/// The one shutdown of a node.
+#[derive(Debug)]
+pub(crate) struct Shutdown {
+    /// That of the first call.
+    pub(crate) deadline: Instant,
+    /// Each waiting call has a receiver.
+    pub(crate) callers: watch::Sender<()>,
+    /// Has a receiver until the task has ended.
+    pub(crate) task: watch::Sender<()>,
 }
 
 type DutyId = (Phase, u64);
@@ -54,19 +65,26 @@ impl Default for Lifecycle {
             number: AtomicU8::new(Phase::Running as u8),
             duties: watch::Sender::default(),
             next_duty: AtomicU64::new(0),
-            is_shutting_down: AtomicBool::new(false),
+            shutdown: OnceLock::new(),
         }
     }
 }
 
 impl Lifecycle {
-    pub(crate) fn on_shutdown(&self) {
-        self.is_shutting_down.store(true, Ordering::Relaxed);
+    /// Only the first call gets the receiver for [`Shutdown::task`].
+    pub(crate) fn begin_shutdown(&self, deadline: Instant) -> (&Shutdown, Option<watch::Receiver<()>>) {
+        let (task, running) = watch::channel(());
+        let is_first = self.shutdown.set(Shutdown { deadline, callers: watch::Sender::default(), task }).is_ok();
+        (self.shutdown().expect("a call has set it"), is_first.then_some(running))
+    }
+
+    pub(crate) fn shutdown(&self) -> Option<&Shutdown> {
+        self.shutdown.get()
     }
 
     /// Returns whether a shutdown has begun, and not only a drain.
     pub(crate) fn is_shutting_down(&self) -> bool {
-        self.is_shutting_down.load(Ordering::Relaxed)
+        self.shutdown().is_some()
     }
 
     /// Begins a phase, unless it has begun.

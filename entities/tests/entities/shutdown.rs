@@ -385,3 +385,39 @@ async fn actors_that_keep_calling_their_node_do_not_delay_its_shutdown() {
     }
     within(millis(500), node.shutdown()).await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn first_shutdown_sets_the_deadline_for_all_callers() {
+    for case in ["second call", "dropped second call", "dropped first call", "drain"] {
+        let cluster = Cluster::new().await;
+        let node = all_in_one(&cluster, secs(5)).await;
+        let (user, mut results) = User::new(&node, secs(60)).await;
+        user.start_job().await;
+        let patience = if case == "dropped first call" { secs(1) } else { secs(62) };
+        let first = timeout(patience, node.shutdown().timeout(secs(70)));
+        let second = async {
+            match case {
+                "drain" => assert_eq!(node.drain().await, 0),
+                "dropped second call" => assert!(timeout(secs(1), node.shutdown()).await.is_err()),
+                _ => node.shutdown().await,
+            }
+        };
+        let _ = tokio::join!(biased; first, second);
+        results.try_recv().expect(case).expect(case);
+        assert_stored(&cluster, case).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn child_saves_although_the_handler_that_awaits_the_shutdown_is_dropped() {
+    let cluster = Cluster::new().await;
+    let node = all_in_one(&cluster, secs(5)).await;
+    let (user, mut results) = User::new(&node, secs(1)).await;
+    node.spawn(user).under(&node.supervisor(Strategy::OneForOne)).await.unwrap();
+    let own = node.clone();
+    node.handle(WORK, move |()| own.shutdown().into_future()).unwrap();
+    cluster.seed.call(node.name(), WORK, ()).timeout(secs(1)).await.unwrap_err();
+    within(secs(3), node.mailbox::<()>().recv()).await;
+    results.try_recv().unwrap().unwrap();
+    assert_stored(&cluster, "").await;
+}

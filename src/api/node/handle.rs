@@ -4,6 +4,7 @@ use std::any::Any;
 use std::fmt;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, Weak};
+use std::time::Instant;
 
 use tokio::task::coop::cooperative;
 
@@ -167,6 +168,9 @@ impl Node {
     ///    their messages.
     ///
     /// # Time limits
+    /// A node has one shutdown. The first call sets its deadline, and later calls only wait for it, whatever their
+    /// timeouts are. That also applies to a [`drain`](Self::drain) that starts during the shutdown.
+    ///
     /// The first two phases share the timeout of the operation, which by default is `shutdown_timeout`. The node
     /// accepts calls until phase 2, so that phase always gets `shutdown_timeout`, or the whole timeout if that is
     /// shorter.
@@ -192,8 +196,8 @@ impl Node {
     /// elections.
     ///
     /// # After the shutdown
-    /// Sends and calls fail, mailboxes end once they are read, and the port is free. A second call waits for the first
-    /// one. If the runtime of the node has ended, the node has stopped too, and this function returns at once.
+    /// Sends and calls fail, mailboxes end once they are read, and the port is free. If the runtime of the node has
+    /// ended, the node has stopped too, and this function returns at once.
     ///
     /// # Example
     /// ```
@@ -209,15 +213,23 @@ impl Node {
     /// ```
     ///
     /// # Cancel safety
-    /// If the operation is dropped after the first poll, the shutdown continues with phase 4.
+    /// If the operation is dropped after the first poll, the shutdown continues in the background. If no other call
+    /// waits for it, phase 2 does not wait for running handlers. All hooks and all other phases still run.
     pub fn shutdown(&self) -> Operation<()> {
         let node = self.clone();
         Operation::new(self.guard.shared.config.shutdown_timeout, move |timeout| async move {
             let Guard { shared, hooks, .. } = &*node.guard;
             let deadline = now() + timeout;
             let _exempt = shared.mailboxes.exempt_own_actor();
-            shared.shut_down(hooks.run(shared, deadline), deadline).await;
+            hooks.exempt_own_hook();
+            shared.shut_down(deadline, node.clone().run_shutdown(deadline)).await;
         })
+    }
+
+    /// Owns a handle, because the drop of the last one would skip the remaining phases.
+    async fn run_shutdown(self, deadline: Instant) {
+        let Guard { shared, hooks, .. } = &*self.guard;
+        shared.run_shutdown(hooks.run(shared, deadline)).await;
     }
 
     /// Runs the phases 1, 2, 4 and 5 of a [`shutdown`](Self::shutdown): runs the hooks, resigns leaderships, withdraws names
@@ -272,7 +284,7 @@ impl Node {
     /// The hook is cancelled at the timeout of the operation, and at the latest after
     /// [`Config::shutdown_timeout`](crate::Config::shutdown_timeout). Running handlers then get the same time again. A
     /// cancellation or a panic is logged, and the drain continues. A `shutdown` or `drain` in the hook's own task
-    /// continues without waiting for hooks.
+    /// does not wait for that hook.
     ///
     /// The hook receives the node as its argument. A hook that captures a `Node` keeps the node running until the
     /// shutdown.

@@ -36,10 +36,21 @@ impl DrainHooks {
         true
     }
 
+    fn address(&self) -> usize {
+        std::ptr::from_ref(self).addr()
+    }
+
+    /// The shutdown would otherwise wait for a hook that waits for the shutdown.
+    pub(super) fn exempt_own_hook(&self) {
+        if current::hooks() == Some(self.address()) {
+            current::exempt_hook();
+        }
+    }
+
     /// Starts the hooks unless they have started, and waits for their end until the deadline. The hooks continue if the
     /// future is dropped.
     pub(super) async fn run(&self, shared: &Shared, deadline: Instant) {
-        let address = std::ptr::from_ref(self).addr();
+        let address = self.address();
         // A hook that drains its node would wait for itself.
         if current::hooks() == Some(address) {
             return;
@@ -55,8 +66,7 @@ impl DrainHooks {
         }
         for (hook, running) in hooks {
             let supervise = async move {
-                let _running = running;
-                let mut task = tokio::spawn(current::within_hooks(address, hook));
+                let mut task = tokio::spawn(current::within_hooks(address, running, hook));
                 match timeout_at(deadline, &mut task).await {
                     Ok(Err(error)) if error.is_panic() => tracing::warn!(target: target::NODE, "drain hook panicked"),
                     Ok(_) => {}

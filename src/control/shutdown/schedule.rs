@@ -2,6 +2,15 @@
 //!
 //! Hooks and handlers each have a whole timeout. The later phases share their unused time and a reserve. Each of them leaves a
 //! third of the remaining time to its successors, so every phase has time even if all earlier ones hang.
+//!
+//! | phase | latest end |
+//! |---|---|
+//! | prepare | the deadline of the first call |
+//! | finish | that deadline, but at least one unit after its start |
+//! | stop the actors | that deadline, or else two thirds of the time until the end of the flush |
+//! | hand over | two thirds of that time, but at most one unit |
+//! | flush | the end of the reserve, which lasts for 0.4 units |
+//! | close | three closing steps |
 
 use std::time::{Duration, Instant};
 
