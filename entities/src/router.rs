@@ -12,6 +12,7 @@ use distribute::{Group, Node, NodeId};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
+use crate::departed::Departed;
 use crate::error::explain;
 use crate::protocol::{self, NestedCall, Table, TableMethod, TableRequest};
 
@@ -274,7 +275,13 @@ impl Router {
             let router = &fetching.0;
             let known = router.known.borrow().routes.as_ref().map(|(routes, _)| routes.table.digest);
             let request = TableRequest { known, has_failed: has_failed && known.is_some() };
-            let hosts = router.hosts();
+            let mut hosts = router.hosts();
+            if hosts.is_empty()
+                && let Some(node) = router.node.upgrade().filter(|node| Departed::is_available(node, router.kind))
+            {
+                Departed::recall(&node, router.kind);
+                hosts.push(node.id());
+            }
             let is_from_clients = hosts.iter().all(|host| is_client(&router.membership, host));
             let (sources, doubtful): (Vec<_>, Vec<_>) =
                 hosts.into_iter().partition(|host| is_from_clients || router.is_trusted(host));

@@ -36,6 +36,7 @@ impl Shared {
         self.prepare(hooks, deadline).await;
         self.stop_taking_work().await;
         let running = self.finish_work(schedule.begin_finish(now())).await;
+        let _hand_over = self.lifecycle.hand_overs.subscribe();
         // A concurrent shutdown hands over after it has stopped the actors.
         if !self.lifecycle.is_shutting_down() {
             self.hand_over(schedule).await;
@@ -75,6 +76,7 @@ impl Shared {
             }
         };
         tokio::join!(biased; finished, self.wait_until(finish_by, self.last_messages_arrived()));
+        self.wait_until(finish_by, self.lifecycle.hand_overs.closed()).await;
         self.stop_actors(schedule.stop_actors(now())).await;
         self.hand_over(schedule).await;
         self.close(schedule).await;

@@ -1,7 +1,7 @@
 //! Phases of a node from its start to the end of its task, and the work for which each phase waits.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
@@ -10,7 +10,8 @@ use tokio::sync::watch;
 use super::{Shared, current};
 use crate::util::clock::now;
 
-/// Phase of a node. Each phase can use the parts that stop in later ones. A node may skip phases, but never returns to one.
+/// Phase of a node. Each phase can use the parts that stop in later ones. A node may skip phases. It returns to one only if
+/// a shutdown follows a drain: see `Lifecycle::reopen`.
 #[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Phase {
@@ -43,6 +44,9 @@ pub(crate) struct Lifecycle {
     duties: watch::Sender<BTreeMap<DutyId, String>>,
     next_duty: AtomicU64,
     shutdown: OnceLock<Shutdown>,
+    /// Each drain has a receiver while it hands over.
+    pub(crate) hand_overs: watch::Sender<()>,
+    is_reopened: AtomicBool,
 }
 
 /// The one shutdown of a node.
@@ -66,6 +70,8 @@ impl Default for Lifecycle {
             duties: watch::Sender::default(),
             next_duty: AtomicU64::new(0),
             shutdown: OnceLock::new(),
+            hand_overs: watch::Sender::default(),
+            is_reopened: AtomicBool::new(false),
         }
     }
 }
@@ -89,13 +95,30 @@ impl Lifecycle {
 
     /// Begins a phase, unless it has begun.
     pub(crate) fn enter(&self, phase: Phase, deadline: Instant) {
-        self.number.fetch_max(phase as u8, Ordering::SeqCst);
+        self.change(phase, deadline, &|present| present < phase);
+    }
+
+    /// Returns a drained node to the phase that the drain has skipped, so that the hooks of its actors can use it. Other nodes
+    /// still see it as drained.
+    pub(crate) fn reopen(&self, deadline: Instant) {
+        if self.has_reached(Phase::Drained) {
+            self.is_reopened.store(true, Ordering::SeqCst);
+            self.change(Phase::StopActors, deadline, &|present| present == Phase::Drained);
+        }
+    }
+
+    pub(crate) fn is_reopened(&self) -> bool {
+        self.is_reopened.load(Ordering::SeqCst)
+    }
+
+    fn change(&self, phase: Phase, deadline: Instant, may_follow: &dyn Fn(Phase) -> bool) {
         self.phase.send_if_modified(|present| {
-            let is_later = phase > present.0;
-            if is_later {
+            let changes = may_follow(present.0);
+            if changes {
+                self.number.store(phase as u8, Ordering::SeqCst);
                 *present = (phase, deadline);
             }
-            is_later
+            changes
         });
     }
 

@@ -5,10 +5,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use distribute::__companion::{Duty, Phase, add_duty};
+use distribute::__companion::{Duty, Phase, add_duty, is_reopened};
 use distribute::{Bytes, Effect, Message, Node};
 use tokio::sync::{oneshot, watch};
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 
 use super::outbox::{Outbox, Outgoing, within};
 use super::requests::Requests;
@@ -22,6 +22,9 @@ use crate::store::{
 };
 
 const KIND: &str = "distribute.outbox";
+
+/// Names the outbox in the log of a shutdown.
+const SUBJECT: &str = "local outbox";
 
 /// The only shard. Each `open` starts an epoch of it, which orders the records of all runs.
 const SHARD: u16 = 0;
@@ -81,9 +84,7 @@ impl Task {
                     () = duty.reached(Phase::Prepare) => {}
                     _ = &mut dropped => return,
                 }
-                duty.due().await;
-                saves.closed().await;
-                outbox.flushed().await;
+                flush_when_due(duty, &saves, &outbox).await;
             }
             let _ = dropped.await;
         };
@@ -97,6 +98,28 @@ impl Task {
         ended.send_replace(reason);
         drop(outbox);
         checkpoint.run(store).await;
+    }
+}
+
+async fn flush_when_due(duty: Duty, saves: &watch::Sender<()>, outbox: &Outbox) {
+    let deadline = duty.due().await;
+    let flushed = async {
+        saves.closed().await;
+        outbox.flushed().await;
+    };
+    if timeout_at(deadline, flushed).await.is_err() {
+        // The node logs the duty that has not ended.
+        duty.reached(Phase::Flush).await;
+    }
+}
+
+impl Opened {
+    /// The task has flushed during the drain, so a message of a later hook needs another flush.
+    fn flush_if_reopened(self: &Arc<Self>) {
+        let Some(node) = self.requests.node().upgrade().filter(is_reopened) else { return };
+        let Some(duty) = add_duty(&node, Phase::HandOver, SUBJECT) else { return };
+        let opened = self.clone();
+        tokio::spawn(async move { flush_when_due(duty, &opened.saves, &opened.outbox).await });
     }
 }
 
@@ -124,7 +147,7 @@ impl LocalOutbox {
             if let Some(checkpoint) = Checkpoint::new(node) {
                 let task =
                     Task { store: store.clone(), outbox: outbox.clone(), saves: saves.clone(), checkpoint, ended };
-                tokio::spawn(task.run(add_duty(node, Phase::HandOver, "local outbox"), dropped));
+                tokio::spawn(task.run(add_duty(node, Phase::HandOver, SUBJECT), dropped));
             } else {
                 ended.send_replace(Some(QueueError::shutdown()));
             }
@@ -218,6 +241,7 @@ impl LocalOutbox {
         let records = outgoing.into_records(SHARD, opened.epoch, opened.sequence.fetch_add(1, Ordering::Relaxed));
         let writes = [RecordWrite::without_state(SHARD, opened.epoch, records)];
         let running = opened.saves.subscribe();
+        opened.flush_if_reopened();
         // In a task of its own, so that the message is also forwarded if the caller stops waiting.
         let saving = tokio::spawn(async move {
             let _running = running;

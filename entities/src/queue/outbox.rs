@@ -187,8 +187,9 @@ impl Outbox {
     /// Runs the tasks of the lanes.
     pub(crate) async fn forward(self: Arc<Self>) {
         let mut tasks = JoinSet::new();
+        // A host that returns after a drain may have lanes from before.
+        self.change(|lanes| lanes.values_mut().for_each(|lane| lane.has_task = false));
         loop {
-            self.has_new_lanes.notified().await;
             while tasks.try_join_next().is_some() {}
             self.change(|lanes| {
                 for (section, lane) in lanes.iter_mut().filter(|(_, lane)| !lane.has_task) {
@@ -196,6 +197,7 @@ impl Outbox {
                     tasks.spawn(Forwarder::new(self.clone(), section.clone()).run());
                 }
             });
+            self.has_new_lanes.notified().await;
         }
     }
 

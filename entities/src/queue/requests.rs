@@ -13,6 +13,7 @@ use super::protocol::work::{FromWorker, Open, ToWorker, WORK};
 use super::protocol::{Command, Failure, REQUEST, Reply, Request};
 use super::{KIND, QueueError, QueueStats};
 use crate::client::{Client, RawCall, Sending};
+use crate::departed::Departed;
 use crate::error::StoreError;
 use crate::key::Key;
 use crate::protocol::{Kept, Rejection, group};
@@ -54,7 +55,10 @@ impl Requests {
     /// Returns whether the node has a gate, or knows a host.
     pub(super) fn is_online(&self) -> bool {
         let Some(node) = self.node().upgrade() else { return false };
-        if self.is_of_guest() { node.is_ready() } else { node.groups().count(group(KIND)) > 0 }
+        if self.is_of_guest() {
+            return node.is_ready();
+        }
+        node.groups().count(group(KIND)) > 0 || Departed::is_available(&node, KIND)
     }
 
     pub(super) fn hosts(&self) -> Vec<NodeId> {

@@ -32,20 +32,21 @@ impl Phases {
 }
 
 pub(super) struct Departure {
-    first_methods: Duty,
+    /// A host that returns after a drain lacks the first two duties.
+    first_methods: Option<Duty>,
     /// For the methods that the last host has started during the first phase.
-    last_methods: Duty,
+    last_methods: Option<Duty>,
     leave: Duty,
     shutdown_timeout: Duration,
 }
 
 impl Departure {
-    /// Returns `None` if the node is draining.
+    /// Returns `None` if the host would have to leave at once.
     pub(super) fn new(shards: &Shards, node: &Node) -> Option<Self> {
         let subject = format!("host of {}", shards.kind.name);
         Some(Self {
-            first_methods: add_duty(node, Phase::Prepare, &subject)?,
-            last_methods: add_duty(node, Phase::Finish, &subject)?,
+            first_methods: add_duty(node, Phase::Prepare, &subject),
+            last_methods: add_duty(node, Phase::Finish, &subject),
             leave: add_duty(node, shards.settings.phases.leaves, &subject)?,
             shutdown_timeout: node.config().shutdown_timeout,
         })
@@ -61,6 +62,7 @@ impl Departure {
         let Self { first_methods, last_methods, leave, shutdown_timeout } = self;
         leave.reached(Phase::Prepare).await;
         let began = Instant::now();
+        *lock(&shards.methods_until) = None;
         user.on_departure();
         let _ = inputs.send(Input::Retire(Keep::All));
 
@@ -110,7 +112,8 @@ impl Shards {
         is_open && call.is_some_and(|call| hosts.iter().all(|host| host.node != *call.caller()))
     }
 
-    async fn await_methods(&self, duty: Duty) {
+    async fn await_methods(&self, duty: Option<Duty>) {
+        let Some(duty) = duty else { return };
         let _ = timeout_at(duty.due().await, self.methods.ended_within(self.settings.move_timeout)).await;
     }
 

@@ -17,6 +17,7 @@ use super::departure::Departure;
 use super::other_stores::watch_stores;
 use super::rows::{Nodes, Rows};
 use super::{ShardUser, Shards, tombstones};
+use crate::departed::Departed;
 use crate::error::{HostError, StoreError};
 use crate::key::SHARDS;
 use crate::ownership::{HostId, Input, Observed, Output, Ownership, Params, Response, Status};
@@ -53,15 +54,18 @@ pub(super) struct Driver {
 }
 
 impl Driver {
-    /// Starts the tasks of a host. The result arrives when it has joined, and the dead owners are evicted.
-    /// Returns `None` if the node is draining.
+    /// Starts the tasks of a host, unless the shutdown of its node has come too far.
+    ///
+    /// `started` receives the result when the host has joined, and the dead owners are evicted. A [departed](Departed) host
+    /// returns without it, and stays out of the group of the hosts.
     pub(super) fn spawn(
         shards: &Arc<Shards>,
         node: &Node,
         user: Arc<dyn ShardUser>,
-    ) -> Option<oneshot::Receiver<Result<(), HostError>>> {
-        let departure = Departure::new(shards, node)?;
-        let checkpoint = Checkpoint::new(node)?;
+        started: Option<oneshot::Sender<Result<(), HostError>>>,
+    ) {
+        let Some(departure) = Departure::new(shards, node) else { return };
+        let Some(checkpoint) = Checkpoint::new(node) else { return };
         let settings = &shards.settings;
         let now = shards.clock.now();
         let lease = settings.lease_duration;
@@ -78,15 +82,14 @@ impl Driver {
             max_moves: settings.max_moves,
         };
         let id = new_host_id(&node.id());
-        let (started, result) = oneshot::channel();
         let driver = Self {
             shards: shards.clone(),
             user: user.clone(),
             machine: Ownership::new(params, id, now),
             nodes: Nodes::new(),
             mailbox: node.mailbox(),
-            started: Some(started),
-            start_deadline: Some(now + 2 * lease),
+            start_deadline: started.is_some().then(|| now + 2 * lease),
+            started,
             had_lease: false,
             foreign: BTreeSet::new(),
             idle: mpsc::unbounded_channel(),
@@ -108,12 +111,28 @@ impl Driver {
                 () = publish_metrics(&*user) => {}
             }
             tasks.shutdown().await;
+            if !shards.takes_work() {
+                Self::offer_return(&shards, &user);
+            }
             let store = shards.store.clone();
             drop(user);
             drop(shards);
             checkpoint.run(store).await;
         });
-        Some(result)
+    }
+
+    /// The served methods keep the host in memory until the node stops.
+    fn offer_return(shards: &Arc<Shards>, user: &Arc<dyn ShardUser>) {
+        let Some(node) = shards.node.upgrade() else { return };
+        let kind = shards.kind.name;
+        let shards = Arc::downgrade(shards);
+        let user = Arc::downgrade(user);
+        let start = move |node: &Node| {
+            if let Some((shards, user)) = shards.upgrade().zip(user.upgrade()) {
+                Self::spawn(&shards, node, user, None);
+            }
+        };
+        Departed::add(&node, kind, Box::new(start));
     }
 
     async fn run(mut self, node: &NodeId, membership: &Membership) {

@@ -8,6 +8,7 @@ use distribute::Node;
 use distribute::error::RegistryError;
 use distribute::node::WeakNode;
 use distribute::rpc::ServiceHandle;
+use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::driver::Driver;
@@ -139,8 +140,9 @@ impl Startup {
         }
         check_store(&shards, &node).await?;
         user.check_support().await?;
-        let started = Driver::spawn(&shards, &node, user.clone()).ok_or(SHUTDOWN)?;
-        started.await.map_err(|_| SHUTDOWN)??;
+        let (started, result) = oneshot::channel();
+        Driver::spawn(&shards, &node, user.clone(), Some(started));
+        result.await.map_err(|_| SHUTDOWN)??;
         served.has_started = true;
         Ok(user)
     }

@@ -421,3 +421,72 @@ async fn child_saves_although_the_handler_that_awaits_the_shutdown_is_dropped() 
     results.try_recv().unwrap().unwrap();
     assert_stored(&cluster, "").await;
 }
+
+/// An actor whose hook runs a future.
+struct OnStop(Option<futures_util::future::BoxFuture<'static, ()>>);
+
+impl distribute::Actor for OnStop {
+    type Message = ();
+
+    async fn handle(&mut self, (): (), _: &ActorContext<()>) {}
+
+    async fn stopping(&mut self, _: &ActorContext<()>) {
+        self.0.take().unwrap().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn hook_uses_the_last_hosts_after_a_drain() {
+    for pause in [0, 60] {
+        let cluster = Cluster::new().await;
+        let node = all_in_one(&cluster, secs(5)).await;
+        let outbox = LocalOutbox::open(&node, MemoryStore::new()).await.unwrap();
+        let log = Entities::<Log>::new(&node).get("k");
+        let queues = Queues::new(&node);
+        log.numbers().await.unwrap();
+        let hook = async move {
+            log.append(1).await.unwrap();
+            queues.send(RESULTS, "k", &1).await.unwrap();
+            outbox.send(RESULTS, "k", &2).await.unwrap();
+        };
+        node.spawn(OnStop(Some(Box::pin(hook)))).await.unwrap();
+        node.drain().await;
+        sleep(secs(pause)).await;
+        within(secs(1), node.shutdown()).await;
+        assert_stored(&cluster, &format!("after {pause} s")).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn host_that_has_returned_serves_no_other_node_and_hands_over() {
+    let cluster = Cluster::new().await;
+    let host = cluster.hosts(1).await.remove(0);
+    let own = host.logs.get("k");
+    let others = Entities::<Log>::new(&cluster.seed);
+    others.get("k").append(1).await.unwrap();
+    let store = cluster.store.clone();
+    let hook = async move {
+        own.append(2).await.unwrap();
+        others.get("k").append(0).timeout(millis(500)).await.unwrap_err();
+        others.host(store).await.unwrap();
+        within(secs(2), others.get("k").append(3)).await.unwrap();
+        own.append(4).await.unwrap();
+    };
+    host.node.spawn(OnStop(Some(Box::pin(hook)))).await.unwrap();
+    host.node.drain().await;
+    host.node.shutdown().await;
+    assert_eq!(cluster.stored("k").await, Some(vec![1, 2, 3, 4]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn successor_of_a_process_that_exits_after_its_drain_waits_for_no_lease() {
+    let cluster = Cluster::new().await;
+    let node = all_in_one(&cluster, secs(5)).await;
+    let (user, _results) = User::new(&node, Duration::ZERO).await;
+    user.clone().work().await;
+    node.spawn(user).await.unwrap();
+    node.drain().await;
+    Queues::new(&node).send(RESULTS, "k", &3).timeout(secs(1)).await.unwrap_err();
+    cluster.network.kill(ip(1));
+    within(secs(1), assert_stored(&cluster, "")).await;
+}

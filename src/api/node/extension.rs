@@ -93,6 +93,12 @@ pub fn add_duty(node: &Node, phase: Phase, subject: &str) -> Option<Duty> {
     node.shared().add_duty(phase, subject.to_owned())
 }
 
+/// Returns whether a shutdown repeats the last phases of an earlier drain, for the hooks of the actors.
+#[doc(hidden)]
+pub fn is_reopened(node: &Node) -> bool {
+    node.shared().lifecycle.is_reopened()
+}
+
 /// An issue in the health of a node, until it is dropped.
 #[doc(hidden)]
 #[derive(Debug)]

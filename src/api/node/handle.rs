@@ -242,8 +242,10 @@ impl Node {
     /// addresses. Draining cannot be undone; the node can only be shut down afterwards. Use it if your process has work
     /// to do between the last call and the shutdown.
     ///
-    /// Hosts of entities and publishers end during the drain. The [`stopping`](crate::Actor::stopping) hooks of actors
-    /// run only in the later shutdown, so they no longer find them on this node.
+    /// Publishers end during the drain, and hosts of entities and queues save and leave, so the process may exit
+    /// afterwards. The [`stopping`](crate::Actor::stopping) hooks of actors run only in the later shutdown. If such a
+    /// hook needs a host and the cluster has no other one, the host of this node returns for it. That host serves only
+    /// its own node, and hands over as soon as another host appears.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]

@@ -64,6 +64,9 @@ impl Shared {
     pub(super) async fn stop_actors(&self, turns: Turns) {
         let deadline = turns.deadline;
         self.lifecycle.enter(Phase::StopActors, deadline);
+        if !self.actors_to_stop().is_empty() {
+            self.lifecycle.reopen(deadline);
+        }
         self.wait_until(turns.unordered_from, self.stop_trees(turns)).await;
         let remaining = self.actors_to_stop();
         for (mailbox, _) in &remaining {
