@@ -100,7 +100,11 @@ impl ShardUser for Host {
     }
 
     fn flushed(&self) -> BoxFuture<'_, ()> {
-        Box::pin(self.outbox.flushed())
+        Box::pin(async {
+            // Each running load, method or save may still add messages.
+            self.shards.been_idle().await;
+            self.outbox.flushed().await;
+        })
     }
 
     fn on_stopped(&self) {

@@ -61,6 +61,14 @@ impl Shards {
         Some((open.epoch, open.phase.subscribe()))
     }
 
+    /// Waits until each open shard has been without a busy key.
+    pub(crate) async fn been_idle(&self) {
+        let phases = Vec::from_iter(lock(&self.owned).values().filter(|it| it.is_open()).map(|it| it.phase.clone()));
+        for phase in phases {
+            phase.closed().await;
+        }
+    }
+
     pub(crate) fn count_deletion(&self, shard: u16) {
         if let Some(shard) = lock(&self.owned).get_mut(&shard) {
             shard.deletions += 1;

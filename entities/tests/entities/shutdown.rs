@@ -490,3 +490,40 @@ async fn successor_of_a_process_that_exits_after_its_drain_waits_for_no_lease() 
     cluster.network.kill(ip(1));
     within(secs(1), assert_stored(&cluster, "")).await;
 }
+
+#[derive(Default, Serialize, Deserialize, Message)]
+#[message(tag = "test.reminder")]
+struct Reminder(Option<std::time::SystemTime>);
+
+#[entity]
+impl Reminder {
+    fn set(&mut self) {
+        self.0 = Some(std::time::UNIX_EPOCH);
+    }
+
+    #[timer(at = self.0)]
+    fn remind(&mut self, context: &EntityContext) {
+        self.0 = None;
+        context.send(RESULTS, "k", &1);
+        context.shared::<Arc<Notify>>().unwrap().notify_one();
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn flush_includes_the_running_save_of_a_timer() {
+    for save_time in [5, 200] {
+        let cluster = Cluster::new().await;
+        let queues = Queues::new(&cluster.seed);
+        queues.host(cluster.store.connect()).await.unwrap();
+        let node = cluster.node(1).await;
+        let store = cluster.store.connect();
+        let has_run = Arc::new(Notify::new());
+        let reminders = Entities::<Reminder>::new(&node);
+        reminders.host(store.clone()).shared(has_run.clone()).await.unwrap();
+        store.set_faults(move |_| Some(Fault::Delay(millis(save_time))));
+        reminders.get("k").set().await.unwrap();
+        has_run.notified().await;
+        node.shutdown().await;
+        assert_eq!(queues.stats(RESULTS).await.unwrap().retained, 1, "{save_time} ms");
+    }
+}
