@@ -101,6 +101,9 @@ impl Section {
         let mut draft = Draft::new(self, now, room);
         for (name, window) in &mut self.windows {
             window.handle_timeout(now);
+            if cfg!(debug_assertions) {
+                window.assert_holders();
+            }
             let mut dead = 0;
             while has_dead_letters
                 && draft.has_room()

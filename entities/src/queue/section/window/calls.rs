@@ -96,7 +96,7 @@ impl Window {
         self.max_attempts = terms.max_attempts;
         self.calls.insert(id, Call { terms, worker: terms.old_worker, ..Call::default() });
         if let Some(worker) = terms.old_worker {
-            self.holders.entry(worker).or_default().call = Some(id);
+            self.holders.entry(worker).or_default().on_call(id);
         }
         for position in self.take_waiting() {
             self.place(position, now);
@@ -241,7 +241,7 @@ impl Window {
                 _ => self.detach(id, Departure::Lost, now),
             };
         };
-        self.holder(worker).contact = Some(now);
+        self.holder(worker).on_contact(now);
         match request {
             FromWorker::Announce(_) => self.detach(id, Departure::Lost, now),
             FromWorker::Take(accepted) => self.on_take(id, accepted),
@@ -258,11 +258,11 @@ impl Window {
 
     fn on_announce(&mut self, id: CallId, announcement: Announcement, now: Millis) {
         let worker = announcement.worker;
-        if self.holders.get(&worker).is_some_and(|holder| holder.last_call >= announcement.call) {
+        if self.holders.get(&worker).is_some_and(|holder| holder.has_announced(announcement.call)) {
             return self.detach(id, Departure::Lost, now);
         }
         let refused = self.accept_claims(announcement, now);
-        self.holder(worker).call = Some(id);
+        self.holder(worker).on_call(id);
         self.call(id).worker = Some(worker);
         for position in refused {
             self.revoke(worker, position, None);
@@ -317,6 +317,7 @@ impl Window {
             }
             self.holder(worker).add_job(position, now);
             let entry = self.entry(position);
+            assert_eq!(entry.place, Place::Taken(id), "a message starts only for the call that has taken it");
             entry.place = Place::Running(worker);
             entry.last_call = id;
             runs.push(Run { position, attempt: note.attempts.saturating_add(1) });

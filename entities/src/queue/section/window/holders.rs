@@ -3,6 +3,8 @@
 //! A worker *claims* its jobs at the start of each call, and in reports while it has none. A worker without contact keeps them
 //! for their [`grace`]. The annex lists the workers and their long runs, so that the next host waits for them too.
 
+mod invariants;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use distribute::NodeId;
@@ -46,12 +48,12 @@ pub(in crate::queue) enum HostCondition {
 pub(super) struct Holder {
     /// A worker of 0.1.3 has none. Its jobs end with its call.
     node: Option<NodeId>,
-    pub(super) call: Option<CallId>,
+    call: Option<CallId>,
     /// The number in its last announcement.
-    pub(super) last_call: u64,
+    last_call: u64,
     min_grace: Millis,
     /// Start of the grace. It is `None` until the host has a lease, because the worker could not call before.
-    pub(super) contact: Option<Millis>,
+    contact: Option<Millis>,
     /// Time at which the host was first cut off during this absence.
     partition_start: Option<Millis>,
     jobs: BTreeMap<Position, Job>,
@@ -81,6 +83,20 @@ pub(super) struct Claimed {
 }
 
 impl Holder {
+    pub(super) fn on_call(&mut self, call: CallId) {
+        let earlier = self.call.replace(call);
+        assert_eq!(earlier, None, "a worker has one call at a time");
+    }
+
+    pub(super) fn on_contact(&mut self, now: Millis) {
+        self.contact = Some(now);
+    }
+
+    /// Returns whether the worker has announced the call with this number, or a later one.
+    pub(super) fn has_announced(&self, call: u64) -> bool {
+        self.last_call >= call
+    }
+
     pub(super) fn add_job(&mut self, position: Position, started: Millis) {
         self.jobs.entry(position).or_insert(Job { started, has_mark: false });
     }
