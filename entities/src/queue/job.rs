@@ -5,7 +5,6 @@ use std::fmt;
 use std::time::Duration;
 
 use super::item::MessageId;
-use crate::error::explain;
 use crate::key::Key;
 
 /// One run of a message, which a worker passes to its handler.
@@ -38,7 +37,9 @@ impl<T> Job<T> {
 
 /// An error of a handler that decides on the next run. `?` converts any other error to an ordinary failed attempt.
 ///
-/// Return it as it is, or in a `Box<dyn Error + Send + Sync>`. A host of 0.1.3 counts each one as an ordinary attempt.
+/// Return it as it is, or in a `Box<dyn Error + Send + Sync>`. Other errors can wrap that box, as long as they keep its
+/// [sources](Error::source). Only a conversion to a text loses the decision. A host of 0.1.3 counts each one as an
+/// ordinary attempt.
 ///
 /// ```rust
 /// use std::time::Duration;
@@ -60,35 +61,55 @@ impl<T> Job<T> {
 /// }
 /// ```
 #[derive(Debug)]
-pub struct JobError(Decision);
+pub struct JobError(Decided);
 
-/// `JobError` itself cannot be an `Error`, because it converts from each one.
+/// `JobError` itself cannot be an `Error`, because it converts from each one. The decision is the source, because
+/// transparent wrappers hide an error, but pass its source on.
 #[derive(Debug, thiserror::Error)]
+#[error("{text}")]
+pub(super) struct Decided {
+    pub(super) text: String,
+    #[source]
+    pub(super) decision: Option<Decision>,
+}
+
+#[derive(Clone, Copy, Debug, thiserror::Error)]
 pub(super) enum Decision {
-    #[error("{0}")]
-    Retry(String),
-    #[error("{0}")]
-    Permanent(String),
-    #[error("the job runs again after {0:?}")]
+    #[error("the job does not run again")]
+    Permanent,
+    #[error("the job is postponed")]
     RetryAfter(Duration),
 }
 
+impl Decided {
+    /// Joins the texts of an error and of its sources, and finds the decision among them.
+    pub(super) fn of(error: &(dyn Error + 'static)) -> Self {
+        let chain = || std::iter::successors(Some(error), |error| (*error).source());
+        let texts = Vec::from_iter(chain().filter(|error| !error.is::<Decision>()).map(ToString::to_string));
+        Self { text: texts.join(": "), decision: chain().find_map(|error| error.downcast_ref()).copied() }
+    }
+}
+
 impl JobError {
-    /// Fails this attempt, like any other error. It also takes a text, which `?` does not convert.
+    /// Fails this attempt, like any other error. It also takes a text, which `?` does not convert. If the error wraps
+    /// another `JobError`, the decision of that one applies.
     pub fn new(error: impl Into<Box<dyn Error + Send + Sync>>) -> Self {
-        Self(Decision::Retry(explain(&*error.into())))
+        Self(Decided::of(&*error.into()))
     }
 
     /// Makes the message a [dead letter](super::DeadLetter) at once, also with `attempts(None)`.
     pub fn permanent(error: impl Into<Box<dyn Error + Send + Sync>>) -> Self {
-        Self(Decision::Permanent(explain(&*error.into())))
+        Self(Decided { decision: Some(Decision::Permanent), ..Decided::of(&*error.into()) })
     }
 
     /// Runs the message again after a delay, without using an attempt. Later messages of its key wait.
     ///
     /// Nothing limits how often a handler does this. To give up at some time, put a deadline into the message.
     pub fn retry_after(delay: Duration) -> Self {
-        Self(Decision::RetryAfter(delay))
+        Self(Decided {
+            text: format!("the job runs again after {delay:?}"),
+            decision: Some(Decision::RetryAfter(delay)),
+        })
     }
 }
 
@@ -99,8 +120,8 @@ impl<E: Error + Send + Sync + 'static> From<E> for JobError {
 }
 
 impl From<JobError> for Box<dyn Error + Send + Sync> {
-    fn from(JobError(decision): JobError) -> Self {
-        Box::new(decision)
+    fn from(JobError(decided): JobError) -> Self {
+        Box::new(decided)
     }
 }
 

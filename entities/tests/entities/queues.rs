@@ -3,6 +3,7 @@
 mod delays;
 mod delivery;
 mod discards;
+mod failures;
 mod fairness;
 #[cfg(unix)]
 pub(crate) mod farm;

@@ -16,7 +16,7 @@ use crate::context::IN_JOB;
 use crate::error::explain;
 use crate::queue::cause::{self, PERMANENT, TIMEOUT, UNDECODABLE};
 use crate::queue::item::Item;
-use crate::queue::job::Decision;
+use crate::queue::job::{Decided, Decision};
 use crate::queue::protocol::work::{Outcome, Run};
 use crate::queue::stored::{Position, delay_millis};
 use crate::queue::untyped::Untyped;
@@ -76,9 +76,10 @@ async fn handle(
     );
     let work = span.in_scope(|| handler(job, consumer.requests.node().upgrade().as_ref()))?;
     let Err(error) = work.instrument(span).await else { return Ok(Outcome::Done) };
-    Ok(match error.downcast_ref() {
-        Some(Decision::Permanent(error)) => Outcome::FailedForGood(format!("{PERMANENT}: {error}")),
-        Some(Decision::RetryAfter(delay)) => Outcome::Postponed(delay_millis(*delay)),
-        Some(Decision::Retry(_)) | None => Outcome::Failed(cause::of_handler(explain(&*error))),
+    let Decided { text, decision } = Decided::of(&*error);
+    Ok(match decision {
+        Some(Decision::Permanent) => Outcome::FailedForGood(format!("{PERMANENT}: {text}")),
+        Some(Decision::RetryAfter(delay)) => Outcome::Postponed(delay_millis(delay)),
+        None => Outcome::Failed(cause::of_handler(text)),
     })
 }
