@@ -57,23 +57,25 @@ async fn apply(
     let mut count = 0;
     while !scan.positions.is_empty() {
         let page = manage(cluster, host, DEAD_LETTERS, scan.clone()).await?;
-        scan.positions = page.rest;
-        for letter in page.letters.iter().filter(|letter| id.is_none_or(|id| letter.id.to_string() == id)) {
+        scan.positions = page.rest.clone();
+        for (letter, cause) in page.into_letters().filter(|(letter, _)| id.is_none_or(|id| letter.id.to_string() == id))
+        {
             if id.is_some() {
                 let positions = letter.position..letter.position.saturating_add(1);
                 manage(cluster, host, DEAD_LETTERS, LetterRequest { positions, ..request.clone() }).await?;
             }
-            print(letter, output)?;
+            print(&letter, cause, output)?;
             count += 1;
         }
     }
     Ok(count)
 }
 
-fn print(LetterInfo { id, key, position, age, attempts, error }: &LetterInfo, output: &Output) -> Result<(), Failure> {
+fn print(letter: &LetterInfo, cause: Cause, output: &Output) -> Result<(), Failure> {
+    let LetterInfo { id, key, position, age, attempts, error } = letter;
     let item = json!({
         "id": id.to_string(), "key": key, "position": position, "age": age, "attempts": attempts, "error": error,
-        "cause": Cause::of(error),
+        "cause": cause,
     });
     output.line(&item, |_| format!("{id}  key {key:?}, age {}, attempts {attempts}: {error}", duration(*age)))
 }

@@ -13,7 +13,7 @@ disable "the next host resumes unfinished messages" queue/section/window.rs 'unr
 disable "an unfinished message keeps its chunk" queue/section/space.rs 'self.pin_or_discard(Pinned { positions: chunk.positions(), size: chunk.items.size() as u64 })' \
     'self.state.obsolete.push(Series::Chunks.name(&self.key, chunk.positions().end - 1));
      self.pin_or_discard(Pinned { positions: chunk.positions(), size: chunk.items.size() as u64 })'
-disable "a worker keeps its jobs between calls" queue/worker/call.rs self.streams.is_old true
+disable "a worker keeps its jobs between calls" queue/worker/call.rs 'self.streams.is_old()' true
 disable "a job needs room" queue/worker/jobs.rs 'room.permits.split(permits)' 'room.permits.split(0)'
 disable "a message forces a save" host/runner/saving.rs '!changes_timers && outgoing.is_empty()' '!changes_timers'
 disable "a message ends a deferral" host/runner.rs 'unsaved.outgoing.is_empty()' true

@@ -1,4 +1,5 @@
-//! The reason for the death of a message. The stored letter has only a text, whose start therefore names the cause.
+//! The reason for the death of a message. Releases before 0.1.5 send and store only a text, and recognize the cause by
+//! its start. So the texts must keep these starts.
 
 pub(super) const LOST: &str = "its worker or its host was lost while it ran alone";
 pub(super) const TIMEOUT: &str = "the handler has not ended within";
@@ -6,7 +7,8 @@ pub(super) const UNDECODABLE: &str = "cannot decode the message";
 pub(super) const PERMANENT: &str = "failed for good";
 
 /// How the last run of a [`DeadLetter`](super::DeadLetter) has ended.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize)]
+// Dead letters store the index of the variant.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum Cause {
@@ -25,6 +27,7 @@ pub enum Cause {
 }
 
 impl Cause {
+    /// Returns the cause in a text of a release before 0.1.5.
     #[doc(hidden)]
     pub fn of(error: &str) -> Self {
         // This is how tokio prints the panic of a task.
@@ -42,7 +45,20 @@ impl Cause {
     }
 }
 
-/// Returns the error of a handler as a text that has no other cause.
+/// Returns the error of a handler as a text in which those releases find no other cause.
 pub(super) fn of_handler(error: String) -> String {
     if Cause::of(&error) == Cause::Error { error } else { format!("the handler has failed: {error}") }
+}
+
+/// The end of a failed run.
+#[derive(Clone)]
+pub(super) struct RunError {
+    pub(super) cause: Cause,
+    pub(super) text: Box<str>,
+}
+
+impl RunError {
+    pub(super) fn crash() -> Self {
+        Self { cause: Cause::Crash, text: LOST.into() }
+    }
 }

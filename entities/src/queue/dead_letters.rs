@@ -45,10 +45,12 @@ pub struct DeadLetter<T> {
     pub cause: Cause,
 }
 
+type Undecoded = ((LetterInfo, Cause), Listed);
+
 /// The [dead letters](super::Consumer::dead_letters) of a consumer. Also a [`Stream`].
 #[must_use = "dead letters are read when the stream is polled"]
 pub struct DeadLetters<T> {
-    letters: BoxStream<'static, Result<(LetterInfo, Listed), QueueError>>,
+    letters: BoxStream<'static, Result<Undecoded, QueueError>>,
     node: WeakNode,
     message: PhantomData<fn() -> T>,
 }
@@ -72,7 +74,7 @@ impl<T: Message> Stream for DeadLetters<T> {
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         self.letters.poll_next_unpin(context).map_ok(
-            |(LetterInfo { id, key, position, age, attempts, error }, listed)| {
+            |((LetterInfo { id, key, position, age, attempts, error }, cause), listed)| {
                 let envelope = match listed {
                     Listed::Item(item) => item.envelope(),
                     Listed::TooLarge { size, max } => {
@@ -80,7 +82,7 @@ impl<T: Message> Stream for DeadLetters<T> {
                     }
                 };
                 let value = envelope.and_then(|envelope| decode(&envelope, self.node.upgrade().as_ref()));
-                DeadLetter { value, key, id, position, age, attempts, cause: Cause::of(&error), error }
+                DeadLetter { value, key, id, position, age, attempts, cause, error }
             },
         )
     }
@@ -92,7 +94,7 @@ impl<T> fmt::Debug for DeadLetters<T> {
     }
 }
 
-fn list(consumer: Untyped) -> BoxStream<'static, Result<(LetterInfo, Listed), QueueError>> {
+fn list(consumer: Untyped) -> BoxStream<'static, Result<Undecoded, QueueError>> {
     let unread: Vec<(_, Range<Position>)> =
         SectionKey::all(&consumer.queue).map(|section| (section, 0..Position::MAX)).collect();
     let pages = stream::try_unfold((consumer, unread), |(consumer, mut unread)| async move {
@@ -108,9 +110,9 @@ fn list(consumer: Untyped) -> BoxStream<'static, Result<(LetterInfo, Listed), Qu
             return Err(QueueError::from(unexpected_response()));
         };
         if !page.rest.is_empty() {
-            unread.push((section, page.rest));
+            unread.push((section, page.rest.clone()));
         }
-        Ok(Some((stream::iter(page.letters.into_iter().zip(items)).map(Ok), (consumer, unread))))
+        Ok(Some((stream::iter(page.into_letters().zip(items)).map(Ok), (consumer, unread))))
     });
     pages.try_flatten().fuse().boxed()
 }

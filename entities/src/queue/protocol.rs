@@ -10,6 +10,7 @@ use std::time::Duration;
 use distribute::{Message, Method};
 use serde::{Deserialize, Serialize};
 
+use super::Cause;
 use super::item::{Item, Items, MessageId};
 use super::stats::QueueStats;
 use super::stored::{HoldId, Millis, Position};
@@ -223,6 +224,19 @@ pub struct LetterPage {
     pub letters: Vec<LetterInfo>,
     /// The positions for the next request, without later messages. It is empty after the last page.
     pub rest: Range<u64>,
+    /// One for each letter. Hosts before 0.1.5 send none.
+    #[serde(default)]
+    pub(super) causes: Vec<Cause>,
+}
+
+impl LetterPage {
+    pub fn into_letters(self) -> impl Iterator<Item = (LetterInfo, Cause)> {
+        let mut causes = self.causes.into_iter();
+        self.letters.into_iter().map(move |letter| {
+            let cause = causes.next().unwrap_or_else(|| Cause::of(&letter.error));
+            (letter, cause)
+        })
+    }
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]

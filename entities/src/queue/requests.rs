@@ -9,7 +9,7 @@ use distribute::rpc::{RequestSender, ResponseStream};
 use distribute::{Effect, Node, NodeId};
 
 use super::name::SectionKey;
-use super::protocol::work::{FromWorker, Open, ToWorker, WORK};
+use super::protocol::work::{Dialect, FromWorker, Open, ToWorker, WORK};
 use super::protocol::{Command, Failure, REQUEST, Reply, Request};
 use super::{KIND, QueueError, QueueStats};
 use crate::client::{Client, RawCall, Sending};
@@ -31,8 +31,14 @@ pub(super) struct Streams {
     pub(super) requests: RequestSender<FromWorker>,
     pub(super) responses: ResponseStream<ToWorker>,
     pub(super) host: NodeId,
-    /// Whether the host has 0.1.3, so that the jobs end with the call.
-    pub(super) is_old: bool,
+    pub(super) dialect: Dialect,
+}
+
+impl Streams {
+    /// Returns whether the jobs end with the call.
+    pub(super) fn is_old(&self) -> bool {
+        self.dialect == Dialect::V0_1_3
+    }
 }
 
 /// Finds the sections for one node.
@@ -170,10 +176,11 @@ impl Requests {
             async move {
                 let (requests, mut responses) = call.await?;
                 let first = tokio::time::timeout(timeout, responses.next()).await;
-                let streams = |is_old| Some(Streams { requests, responses, host, is_old });
+                let streams = |dialect| Some(Streams { requests, responses, host, dialect });
                 match first.map_err(|_| CallError::Timeout(timeout))?.transpose()? {
-                    Some(ToWorker::Joined) => Ok(Ok(streams(false))),
-                    Some(ToWorker::Opened(opened)) => Ok(opened.map(|()| streams(true))),
+                    Some(ToWorker::Welcome) => Ok(Ok(streams(Dialect::Current))),
+                    Some(ToWorker::Joined) => Ok(Ok(streams(Dialect::V0_1_4))),
+                    Some(ToWorker::Opened(opened)) => Ok(opened.map(|()| streams(Dialect::V0_1_3))),
                     Some(ToWorker::NoConsumer) => Ok(Ok(None)),
                     _ => Err(unexpected_response()),
                 }

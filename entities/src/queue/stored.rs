@@ -14,7 +14,10 @@
 //! Hosts and outboxes of 0.1.3 ignore and keep the annex and both sorts of delayed messages.
 //!
 //! Numbers in names are hexadecimal. A value is an `Envelope` without a shape, followed by the first 16 bytes of the SHA-256 of
-//! its name and that envelope. Fields are read by position, so each edit needs a new version of its type.
+//! its name and that envelope. Fields are read by position, so each edit needs a new version of its type. Earlier releases
+//! ignore a field at the end if that version has `readable_since = 1`.
+
+mod first;
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -26,6 +29,7 @@ use distribute::{Bytes, Message, NodeId};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
+use super::Cause;
 use super::item::{Item, Items, MessageId};
 use super::name::SectionKey;
 use crate::error::{StoreError, explain};
@@ -224,7 +228,7 @@ impl Chunk {
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize, Message)]
-#[message(tag = "dead")]
+#[message(tag = "dead", version = 2, readable_since = 1, previous = first::Dead)]
 pub(super) struct Dead {
     pub(super) item: Item,
     pub(super) position: Position,
@@ -232,6 +236,7 @@ pub(super) struct Dead {
     pub(super) time: Millis,
     pub(super) attempts: u32,
     pub(super) error: String,
+    pub(super) cause: Cause,
 }
 
 impl Dead {

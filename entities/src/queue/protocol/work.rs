@@ -1,4 +1,4 @@
-//! Messages between workers and hosts. Each side sends the variants that 0.1.3 lacks only after [`ToWorker::Joined`].
+//! Messages between workers and hosts. The first response of a call settles its [`Dialect`].
 
 use distribute::rpc::RequestStream;
 use distribute::{Group, Message, Method, NodeId};
@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Failure;
 use crate::key::Key;
+use crate::queue::cause::{Cause, RunError};
 use crate::queue::item::{Items, MessageId};
 use crate::queue::stored::{Millis, Position, WorkerId};
 
@@ -48,6 +49,18 @@ pub(in crate::queue) struct Open {
     pub(in crate::queue) max_message_size: u64,
     /// Time since the start of the worker. Workers of 0.1.3 lack it.
     pub(in crate::queue) age: Option<Millis>,
+    /// Whether the worker can read [`ToWorker::Welcome`].
+    #[serde(default)]
+    pub(in crate::queue) knows_welcome: bool,
+}
+
+/// The newest release whose messages both sides of a call can read.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(in crate::queue) enum Dialect {
+    /// Has no claims, so the jobs end with the call.
+    V0_1_3,
+    V0_1_4,
+    Current,
 }
 
 #[derive(Debug, Serialize, Deserialize, Message)]
@@ -63,12 +76,14 @@ pub(in crate::queue) enum ToWorker {
     Jobs(Vec<Run>, Items),
     /// The outcome of the job that ran alone is saved, so a crash no longer counts against it.
     Settled,
-    /// The first response. The worker continues with [`FromWorker::Announce`].
+    /// The first response if one side has 0.1.4.
     Joined,
     /// The outcomes before this heartbeat are saved.
     Saved { heartbeat: u64, has_marks: bool },
     /// The worker must drop these jobs, if they still run.
     Revoke(Vec<Position>),
+    /// The first response. The worker continues with [`FromWorker::Announce`].
+    Welcome,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -109,6 +124,7 @@ pub(in crate::queue) enum FromWorker {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(in crate::queue) enum Outcome {
     Done,
+    /// The form of `FailedWith` before 0.1.5.
     Failed(String),
     Undecodable(String),
     FailedForGood(String),
@@ -116,13 +132,42 @@ pub(in crate::queue) enum Outcome {
     Postponed(Millis),
     /// The worker has dropped the handler.
     Dropped,
+    FailedWith(Cause, String),
 }
 
 impl Outcome {
     pub(in crate::queue) fn error(&self) -> Option<&str> {
         match self {
-            Self::Failed(error) | Self::Undecodable(error) | Self::FailedForGood(error) => Some(error),
+            Self::Failed(error)
+            | Self::Undecodable(error)
+            | Self::FailedForGood(error)
+            | Self::FailedWith(_, error) => Some(error),
             Self::Done | Self::Postponed(_) | Self::Dropped => None,
+        }
+    }
+
+    pub(in crate::queue) fn run_error(&self) -> Option<RunError> {
+        let cause = match self {
+            Self::Failed(text) => Cause::of(text),
+            Self::FailedWith(cause, _) => *cause,
+            Self::Undecodable(_) => Cause::Undecodable,
+            Self::FailedForGood(_) => Cause::Permanent,
+            Self::Done | Self::Postponed(_) | Self::Dropped => return None,
+        };
+        Some(RunError { cause, text: self.error()?.into() })
+    }
+
+    /// Leaves an outcome that a host of 0.1.4 can read.
+    pub(in crate::queue) fn take_cause(&mut self) -> Option<Cause> {
+        let Self::FailedWith(cause, text) = self else { return None };
+        let cause = *cause;
+        *self = Self::Failed(std::mem::take(text));
+        Some(cause)
+    }
+
+    pub(in crate::queue) fn restore_cause(&mut self, cause: Option<Cause>) {
+        if let (Self::Failed(text), Some(cause)) = (&mut *self, cause) {
+            *self = Self::FailedWith(cause, std::mem::take(text));
         }
     }
 
@@ -137,7 +182,8 @@ impl Outcome {
     }
 
     pub(in crate::queue) fn shortened(mut self) -> Self {
-        if let Self::Failed(error) | Self::Undecodable(error) | Self::FailedForGood(error) = &mut self
+        if let Self::Failed(error) | Self::Undecodable(error) | Self::FailedForGood(error) | Self::FailedWith(_, error) =
+            &mut self
             && let Some(end) = (0..=MAX_ERROR_LEN).rev().find(|end| error.is_char_boundary(*end))
         {
             *error = error[..end].to_owned();
@@ -178,6 +224,9 @@ pub(in crate::queue) struct Report {
     /// Time since the worker's last contact with the section.
     pub(in crate::queue) absence: Millis,
     pub(in crate::queue) is_forwarded: bool,
+    /// The cause of each outcome. They are apart, because a host of any release may receive the report.
+    #[serde(default)]
+    pub(in crate::queue) causes: Vec<Option<Cause>>,
 }
 
 #[derive(Debug, Serialize, Deserialize, Message)]

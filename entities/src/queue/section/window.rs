@@ -30,7 +30,7 @@ pub(super) use self::loading::MANY_RANGES;
 use self::places::{Place, Repetition};
 use self::positions::{Positions, join};
 use crate::key::Key;
-use crate::queue::cause::LOST;
+use crate::queue::cause::RunError;
 use crate::queue::item::Item;
 use crate::queue::stats::ConsumerStats;
 use crate::queue::stored::{Amount, ConsumerId, Dead, Millis, Note, Position, Progress, Runs, WorkerId};
@@ -109,7 +109,7 @@ struct Entry {
     last_call: CallId,
     /// Connected workers that cannot decode it.
     unsuitable: Vec<CallId>,
-    error: Option<Box<str>>,
+    error: Option<Box<RunError>>,
 }
 
 /// The messages from the previous host. Its workers may still run them, and one may have crashed it. They are marked in the
@@ -202,8 +202,9 @@ impl Window {
     pub(super) fn dead_letter(&self, index: usize) -> Option<Dead> {
         let position = *self.dying.get(index)?;
         let Entry { item, time, error, .. } = &*self.entries[&position];
-        let error = error.as_deref().unwrap_or(LOST).to_owned();
-        Some(Dead { item: item.clone(), position, time: *time, attempts: self.note(position).attempts, error })
+        let RunError { cause, text } = error.as_deref().cloned().unwrap_or_else(RunError::crash);
+        let attempts = self.note(position).attempts;
+        Some(Dead { item: item.clone(), position, time: *time, attempts, error: text.into(), cause })
     }
 
     /// Updates the saved progress with all acknowledgements, and with the first `dead` dead letters.
@@ -248,7 +249,7 @@ impl Window {
                 .notes
                 .keys()
                 .find_map(|position| self.entries.get(position)?.error.as_deref())
-                .map(str::to_owned),
+                .map(|error| error.text.to_string()),
             ..ConsumerStats::default()
         }
     }

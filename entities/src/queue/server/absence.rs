@@ -35,7 +35,10 @@ impl Shared {
         }
     }
 
-    fn on_report(&self, Report { consumer, announcement, outcomes, .. }: Report) -> Verdict {
+    fn on_report(&self, Report { consumer, announcement, mut outcomes, causes, .. }: Report) -> Verdict {
+        for ((_, outcome), cause) in outcomes.iter_mut().zip(causes) {
+            outcome.restore_cause(cause);
+        }
         let refused = self.with(|section, now| match section.windows.get_mut(&consumer) {
             Some(window) => window.on_report(announcement, outcomes, now),
             None => Some(announcement.claims.iter().map(|claim| claim.run.position).collect()),

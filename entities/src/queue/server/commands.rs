@@ -112,6 +112,7 @@ impl Task {
                 attempts: letter.attempts,
                 error: letter.error.clone(),
             });
+            page.causes.push(letter.cause);
             match action {
                 LetterAction::List if fits => items.push(Listed::Item(letter.item)),
                 LetterAction::List => items.push(Listed::TooLarge { size: size as u32, max: max_message_size as u32 }),

@@ -22,7 +22,11 @@ pub(super) async fn serve(
     mut requests: RequestStream<FromWorker>,
     mut responses: StreamSender<ToWorker>,
 ) {
-    let first = if open.age.is_some() { ToWorker::Joined } else { ToWorker::Opened(Ok(())) };
+    let first = match open.age {
+        Some(_) if open.knows_welcome => ToWorker::Welcome,
+        Some(_) => ToWorker::Joined,
+        None => ToWorker::Opened(Ok(())),
+    };
     let worker = match Attached::new(&server, open).await {
         Ok(worker) => worker,
         Err(refusal) => return drop(responses.send(refusal).await),
@@ -55,7 +59,7 @@ struct Attached {
 impl Attached {
     /// Fails with the only response.
     async fn new(server: &Arc<Server>, open: Open) -> Result<Self, ToWorker> {
-        let Open { section, consumer, max_attempts, max_message_size, age } = open;
+        let Open { section, consumer, max_attempts, max_message_size, age, .. } = open;
         let failed = |failure| ToWorker::Opened(Err(failure));
         let arrived = Instant::now();
         let section = server.section(&section).map_err(failed)?;

@@ -13,7 +13,7 @@ use super::room::Room;
 use super::stage::{Stage, Stages};
 use crate::queue::TARGET;
 use crate::queue::item::Items;
-use crate::queue::protocol::work::{FromWorker, MAX_OFFER, Offer, Run, ToWorker};
+use crate::queue::protocol::work::{Dialect, FromWorker, MAX_OFFER, Offer, Run, ToWorker};
 use crate::queue::requests::Streams;
 use crate::{BoxFuture, lock};
 
@@ -73,7 +73,7 @@ impl<'a, 'b> Call<'a, 'b> {
     /// Succeeds when the worker has stopped.
     pub(super) async fn run(mut self) -> Result<(), Ended> {
         let worked = self.work().await;
-        if self.streams.is_old {
+        if self.streams.is_old() {
             self.jobs.clear();
         }
         worked?;
@@ -93,14 +93,14 @@ impl<'a, 'b> Call<'a, 'b> {
                 self.jobs.settle();
             }
             if self.stages.current != Stage::Working && !self.jobs.are_running() {
-                if self.jobs.is_empty() || self.streams.is_old || self.stages.current == Stage::Ended {
+                if self.jobs.is_empty() || self.streams.is_old() || self.stages.current == Stage::Ended {
                     return Ok(());
                 }
                 if !self.awaits_saved {
                     self.send_heartbeat().await?;
                 }
             }
-            let needs_ticks = !self.streams.is_old && (self.room.is_some() || !self.jobs.is_empty());
+            let needs_ticks = !self.streams.is_old() && (self.room.is_some() || !self.jobs.is_empty());
             let may_take = self.room.is_none() && !self.is_alone;
             tokio::select! {
                 biased;
@@ -113,7 +113,7 @@ impl<'a, 'b> Call<'a, 'b> {
     }
 
     async fn announce(&mut self) -> Result<(), Ended> {
-        if self.streams.is_old {
+        if self.streams.is_old() {
             self.jobs.clear();
             return Ok(());
         }
@@ -210,7 +210,9 @@ impl<'a, 'b> Call<'a, 'b> {
                 let outcomes = self.jobs.drop_handlers(&positions, DropCause::Revoked);
                 self.send_outcomes(outcomes).await?;
             }
-            ToWorker::Offer(_) | ToWorker::Opened(_) | ToWorker::NoConsumer | ToWorker::Joined => return Err(Ended),
+            ToWorker::Offer(_) | ToWorker::Opened(_) | ToWorker::NoConsumer | ToWorker::Joined | ToWorker::Welcome => {
+                return Err(Ended);
+            }
         }
         Ok(())
     }
@@ -243,7 +245,12 @@ impl<'a, 'b> Call<'a, 'b> {
 
     /// A request has at most one error, which keeps it small.
     async fn send_outcomes(&mut self, mut outcomes: Outcomes) -> Result<(), Ended> {
-        if self.streams.is_old {
+        if self.streams.dialect != Dialect::Current {
+            for (_, outcome) in &mut outcomes {
+                outcome.take_cause();
+            }
+        }
+        if self.streams.is_old() {
             self.jobs.forget(outcomes.iter().map(|(position, _)| *position));
             outcomes = outcomes
                 .into_iter()
@@ -260,7 +267,7 @@ impl<'a, 'b> Call<'a, 'b> {
                 self.send(FromWorker::Outcomes(std::mem::take(&mut request))).await?;
             }
         }
-        if self.outcomes_since_heartbeat >= HEARTBEAT_OUTCOMES && !self.streams.is_old {
+        if self.outcomes_since_heartbeat >= HEARTBEAT_OUTCOMES && !self.streams.is_old() {
             self.send_heartbeat().await?;
         }
         Ok(())

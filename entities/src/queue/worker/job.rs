@@ -14,7 +14,7 @@ use tracing::Instrument;
 use super::{Handler, Worker};
 use crate::context::IN_JOB;
 use crate::error::explain;
-use crate::queue::cause::{self, PERMANENT, TIMEOUT, UNDECODABLE};
+use crate::queue::cause::{self, Cause, PERMANENT, TIMEOUT, UNDECODABLE};
 use crate::queue::item::Item;
 use crate::queue::job::{Decided, Decision};
 use crate::queue::protocol::work::{Outcome, Run};
@@ -46,8 +46,10 @@ pub(super) async fn supervise(
     let outcome = match timeout(limit, task.join_next()).await.map(|joined| joined.expect("it has one task")) {
         Ok(Ok(Ok(outcome))) => outcome,
         Ok(Ok(Err(error))) => Outcome::Undecodable(format!("{UNDECODABLE}: {}", explain(&error))),
-        Ok(Err(panic)) => Outcome::Failed(panic.to_string()),
-        Err(_) => Outcome::Failed(format!("{TIMEOUT} {limit:?}")),
+        // The runtime stops.
+        Ok(Err(error)) if error.is_cancelled() => Outcome::FailedWith(Cause::Error, error.to_string()),
+        Ok(Err(panic)) => Outcome::FailedWith(Cause::Panic, panic.to_string()),
+        Err(_) => Outcome::FailedWith(Cause::Timeout, format!("{TIMEOUT} {limit:?}")),
     };
     let outcome = outcome.shortened();
     if let Some(error) = outcome.error() {
@@ -80,6 +82,6 @@ async fn handle(
     Ok(match decision {
         Some(Decision::Permanent) => Outcome::FailedForGood(format!("{PERMANENT}: {text}")),
         Some(Decision::RetryAfter(delay)) => Outcome::Postponed(delay_millis(delay)),
-        None => Outcome::Failed(cause::of_handler(text)),
+        None => Outcome::FailedWith(Cause::Error, cause::of_handler(text)),
     })
 }

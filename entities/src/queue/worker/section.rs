@@ -118,6 +118,7 @@ impl Task<'_> {
         failed.truncate(MAX_REPORTED_FAILURES);
         let failures = failed.iter().map(|(position, _)| *position).collect();
         outcomes.append(&mut failed);
+        let causes = outcomes.iter_mut().map(|(_, outcome)| outcome.take_cause()).collect();
         let report = Report {
             section: self.section.key().clone(),
             consumer: self.worker.consumer.name.clone(),
@@ -125,6 +126,7 @@ impl Task<'_> {
             outcomes,
             absence: self.jobs.contact.elapsed().as_millis() as Millis,
             is_forwarded: false,
+            causes,
         };
         let sent_at = Instant::now();
         let call = self.worker.node()?.call(host, REPORT, report).timeout(self.jobs.min_grace).into_future();
@@ -174,6 +176,7 @@ async fn open(worker: &Worker, section: &SectionKey, pause: Duration) -> Option<
         max_attempts: worker.settings.max_attempts,
         max_message_size: requests.max_message_size(),
         age: Some(worker.started.elapsed().as_millis() as Millis),
+        knows_welcome: true,
     };
     sleep(pause).await;
     loop {

@@ -3,7 +3,7 @@
 use std::hash::{DefaultHasher, Hash, Hasher};
 
 use super::{CallId, Schedule, Window};
-use crate::queue::cause::LOST;
+use crate::queue::cause::RunError;
 use crate::queue::protocol::work::{CRASHES_OF_SUSPECT, Outcome};
 use crate::queue::stored::{MAX_DELAY, Millis, Note, Position, WorkerId};
 
@@ -189,7 +189,7 @@ impl Window {
     pub(super) fn apply_outcome(&mut self, position: Position, outcome: Outcome, now: Millis) {
         let before = self.note(position);
         let failed = Note { attempts: before.attempts.saturating_add(1), ..Note::default() };
-        if let Some(error) = outcome.error() {
+        if let Some(error) = outcome.run_error() {
             self.entry(position).error = Some(error.into());
         }
         match outcome {
@@ -198,7 +198,7 @@ impl Window {
                 self.set_note(position, failed);
                 return self.kill(position);
             }
-            Outcome::Failed(_) => {
+            Outcome::Failed(_) | Outcome::FailedWith(..) => {
                 let retry_at = now + self.retry_delay(position, now);
                 self.set_note(position, Note { retry_at, ..failed });
             }
@@ -238,7 +238,7 @@ impl Window {
         let before = self.note(position);
         let note = if cause.may_be_crash() { before.crashed(now) } else { before.returned() };
         if let Some(entry) = self.entries.get_mut(&position).filter(|_| note.attempts > before.attempts) {
-            entry.error = Some(LOST.into());
+            entry.error = Some(RunError::crash().into());
         }
         self.set_note(position, note);
         self.repeated_runs += 1;

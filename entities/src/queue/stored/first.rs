@@ -1,0 +1,39 @@
+//! Version 1 of the stored types that have changed. Releases before 0.1.5 write it.
+
+use distribute::Message;
+use serde::{Deserialize, Serialize};
+
+use super::{Cause, Item, Millis, Position};
+
+#[derive(Serialize, Deserialize, Message)]
+#[message(tag = "dead")]
+pub(super) struct Dead {
+    item: Item,
+    position: Position,
+    time: Millis,
+    attempts: u32,
+    error: String,
+}
+
+impl From<Dead> for super::Dead {
+    fn from(Dead { item, position, time, attempts, error }: Dead) -> Self {
+        Self { item, position, time, attempts, cause: Cause::of(&error), error }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::queue::Queue;
+    use crate::queue::stored::{self, seal, unseal};
+
+    #[test]
+    fn only_a_dead_letter_of_version_1_takes_its_cause_from_its_text() {
+        let (_, item) = Item::encode(&Queue::new("q"), &"k", &1u8, None).unwrap();
+        let error = "task 7 panicked".to_owned();
+        let new = seal("", &stored::Dead { item, position: 1, time: 2, attempts: 3, error, cause: Cause::Timeout });
+        let old = seal("", &unseal::<Dead>("", &new).unwrap());
+        let causes = [new, old].map(|record| unseal::<stored::Dead>("", &record).unwrap().cause);
+        assert_eq!(causes, [Cause::Timeout, Cause::Panic]);
+    }
+}
