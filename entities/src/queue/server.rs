@@ -138,10 +138,9 @@ impl Server {
     }
 
     fn stats(&self) -> Vec<SectionStats> {
-        let sections: Vec<_> = lock(&self.sections).values().map(|handle| handle.shared.clone()).collect();
         let stats =
             |shared: &Arc<Shared>| Some(SectionStats { section: shared.key.key().clone(), stats: shared.stats()? });
-        sections.iter().filter_map(stats).collect()
+        self.all_sections().iter().filter_map(stats).collect()
     }
 
     /// Ends the deliveries after the jobs of this node, whose outcomes need a host. The jobs of other nodes may call this one, so
@@ -150,12 +149,22 @@ impl Server {
         let deadline = duty.due().await;
         let _ = timeout_at(deadline, workers.ended()).await;
         host.stop_taking_work();
-        let sections: Vec<_> = lock(&self.sections).values().map(|handle| handle.shared.clone()).collect();
-        let finished = sections.iter().map(|section| async {
+        let move_by = deadline.min(Instant::now() + host.move_timeout());
+        self.wait_while(|section| section.end_deliveries() > 0, move_by).await;
+        // These workers cannot report to a host that starts later. A section that moves ends the wait.
+        self.wait_while(Shared::has_last_jobs, deadline).await;
+    }
+
+    async fn wait_while(&self, is_busy: fn(&Shared) -> bool, deadline: Instant) {
+        let finished = self.all_sections().into_iter().map(|section| async move {
             let mut changed = section.changed.subscribe();
-            while section.end_deliveries() > 0 && changed.changed().await.is_ok() {}
+            while is_busy(&section) && changed.changed().await.is_ok() {}
         });
-        let _ = timeout_at(deadline.min(Instant::now() + host.move_timeout()), join_all(finished)).await;
+        let _ = timeout_at(deadline, join_all(finished)).await;
+    }
+
+    fn all_sections(&self) -> Vec<Arc<Shared>> {
+        lock(&self.sections).values().map(|handle| handle.shared.clone()).collect()
     }
 
     /// Starts the sections of each gained shard, so that they show their backlogs and remove finished messages.

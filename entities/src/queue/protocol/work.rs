@@ -119,6 +119,8 @@ pub(in crate::queue) enum FromWorker {
     Heartbeat(u64),
     /// The job that has run alone continues beside others.
     Accompanied(Position),
+    /// The node of the worker shuts down, so its jobs cannot wait for a later host.
+    Stopping,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]

@@ -76,6 +76,10 @@ impl Shared {
         running.unwrap_or(0)
     }
 
+    pub(super) fn has_last_jobs(&self) -> bool {
+        self.with(|section, _| section.windows.values().any(Window::has_last_jobs)) == Some(true)
+    }
+
     /// A host that has just started also counts as one of 0.1.3.
     pub(super) fn has_old_hosts(&self) -> bool {
         self.host.node.upgrade().is_some_and(|node| node.groups().count(CLAIM_HOSTS) < node.groups().count(group(KIND)))

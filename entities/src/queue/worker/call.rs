@@ -121,13 +121,23 @@ impl<'a, 'b> Call<'a, 'b> {
         self.jobs.min_grace = self.worker.min_grace + self.path_time();
         let (announcement, outcomes) = self.jobs.announce();
         self.send(FromWorker::Announce(Box::new(announcement))).await?;
+        self.report_stop().await?;
         self.send_outcomes(outcomes).await
     }
 
     async fn on_stage(&mut self, stage: Stage) -> Result<(), Ended> {
         self.waiting.clear();
+        self.report_stop().await?;
         let outcomes = if matches!(stage, Stage::Returning(_)) { self.jobs.stop() } else { Vec::new() };
         self.send_outcomes(outcomes).await
+    }
+
+    async fn report_stop(&mut self) -> Result<(), Ended> {
+        let is_finishing = matches!(self.stages.current, Stage::Draining(_)) && self.jobs.are_running();
+        if is_finishing && self.streams.dialect == Dialect::Current {
+            self.send(FromWorker::Stopping).await?;
+        }
+        Ok(())
     }
 
     async fn on_event(&mut self, event: Event) -> Result<(), Ended> {

@@ -325,3 +325,30 @@ async fn job_from_before_a_restore_does_not_finish_the_new_message_at_its_positi
     drained(&queues.consumer(NUMBERS, "a")).await;
     assert_eq!(runs.values(), [1, 2], "oracle: a message is lost");
 }
+
+#[tokio::test(start_paused = true)]
+async fn last_host_waits_within_its_timeout_for_a_worker_that_stops_with_it() {
+    // Hosts, their timeout, the delay of the worker's shutdown, and the duration of their own, in seconds.
+    for (count, limit, delay, duration) in [(1, 70, 0, 60), (2, 70, 1, 60), (1, 20, 0, 20), (1, 70, 10, 2)] {
+        let (cluster, host, queues) = start().await;
+        let mut hosts = vec![host];
+        if count == 2 {
+            hosts.push(Member::host(&cluster, 2).await);
+        }
+        let worker = Member::start(&cluster, 3).await;
+        send_numbers(&queues, 16).await;
+        let runs = Runs::default();
+        runs.work(&worker.queues.consumer(NUMBERS, "a"), secs(63));
+        runs.started(16).await;
+        sleep(secs(3)).await;
+        tokio::spawn(async move {
+            sleep(secs(delay)).await;
+            worker.node.shutdown().timeout(secs(70)).await;
+        });
+        let shutdowns = hosts.iter().map(|host| host.node.shutdown().timeout(secs(limit)).into_future());
+        kit::within(secs(duration + 3), futures_util::future::join_all(shutdowns)).await;
+        let _next = Member::host(&cluster, 4).await;
+        let backlog = queues.consumer(NUMBERS, "a").stats().await.unwrap().unwrap().backlog;
+        assert_eq!(backlog, if duration == 60 { 0 } else { 16 }, "{count} hosts with {limit} s");
+    }
+}

@@ -252,6 +252,7 @@ impl Window {
                 // A later one would wait for later changes, and on a slow store forever.
                 self.call(id).heartbeat.get_or_insert((number, changes));
             }
+            FromWorker::Stopping => self.holder(worker).on_stopping(),
             FromWorker::Accompanied(position) => self.on_accompanied(id, worker, position),
         }
     }

@@ -56,6 +56,7 @@ pub(super) struct Holder {
     contact: Option<Millis>,
     /// Time at which the host was first cut off during this absence.
     partition_start: Option<Millis>,
+    is_stopping: bool,
     jobs: BTreeMap<Position, Job>,
     /// The jobs whose next outcome has no effect.
     revoked: BTreeMap<Position, Revoked>,
@@ -86,6 +87,10 @@ impl Holder {
     pub(super) fn on_call(&mut self, call: CallId) {
         let earlier = self.call.replace(call);
         assert_eq!(earlier, None, "a worker has one call at a time");
+    }
+
+    pub(super) fn on_stopping(&mut self) {
+        self.is_stopping = true;
     }
 
     pub(super) fn on_contact(&mut self, now: Millis) {
@@ -162,6 +167,11 @@ impl Window {
 
     pub(in crate::queue) fn running(&self) -> usize {
         self.holders.values().map(|holder| holder.jobs.len()).sum()
+    }
+
+    /// Returns whether a worker that shuts down still has jobs.
+    pub(in crate::queue) fn has_last_jobs(&self) -> bool {
+        self.holders.values().any(|holder| holder.is_stopping && !holder.jobs.is_empty())
     }
 
     /// Returns whether a move could repeat jobs. A successor is a host that accepts their claims.
