@@ -8,11 +8,13 @@
 //! | `loading` | selects the messages for the memory |
 //! | `places` | decides when a message runs, runs again, or dies |
 //! | `calls` | offers and sends messages to the connected workers |
+//! | `failing` | keeps new messages from broken workers |
 //! | `holders` | keeps the jobs of each worker, also between its calls |
 //! | `discards` | cancels and purges |
 
 mod calls;
 mod discards;
+mod failing;
 mod holders;
 mod loading;
 mod places;
@@ -23,6 +25,7 @@ use std::time::Duration;
 
 use self::calls::Call;
 pub(in crate::queue) use self::calls::{Departure, Terms};
+use self::failing::Failing;
 use self::holders::{Claimed, Holder};
 pub(in crate::queue) use self::holders::{HostCondition, Presence};
 use self::loading::Line;
@@ -79,6 +82,7 @@ pub(in crate::queue) struct Window {
     last_failure: Option<(Millis, Position)>,
 
     calls: BTreeMap<CallId, Call>,
+    failing: Failing,
     holders: BTreeMap<WorkerId, Holder>,
     /// Jobs whose messages have no place yet.
     claimed: BTreeMap<Position, Claimed>,
@@ -107,6 +111,7 @@ struct Entry {
     next: Option<Position>,
     place: Place,
     last_call: CallId,
+    failed_by: Option<CallId>,
     /// Connected workers that cannot decode it.
     unsuitable: Vec<CallId>,
     error: Option<Box<RunError>>,

@@ -5,8 +5,11 @@ use std::sync::Arc;
 
 use distribute_entities::JobError;
 use distribute_entities::queue::Cause;
+use kit::{millis, secs, within};
+use tokio::time::{Instant, sleep_until};
 
-use super::{NUMBERS, dead_letters, drained, send_numbers, start};
+use super::runs::Runs;
+use super::{Events, Member, NUMBERS, dead_letters, drained, send_all, send_numbers, start};
 
 type Boxed = Box<dyn Error + Send + Sync>;
 
@@ -41,4 +44,31 @@ async fn decision_survives_the_wrapping_of_its_error() {
         assert_eq!((letter.cause, letter.attempts), (Cause::Permanent, 1), "{letter:?}");
         assert!(letter.error.ends_with(": no card"), "{letter:?}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn broken_worker_gets_few_jobs_until_it_works_again() {
+    let (cluster, host, queues) = start().await;
+    let repaired_at = Instant::now() + secs(30);
+    let results = Events::new();
+    let of_broken = results.clone();
+    // On the host, it responds faster than the other one.
+    tokio::spawn(host.queues.consumer(NUMBERS, "a").run(async move |_| {
+        let works = Instant::now() >= repaired_at;
+        of_broken.add(works);
+        if works { Ok(()) } else { Err("connection refused") }
+    }));
+    let other = Member::start(&cluster, 2).await;
+    let consumer = other.queues.consumer(NUMBERS, "a");
+    let runs = Runs::default();
+    runs.work(&consumer, millis(10));
+    let send = || send_all((0..200).map(|number| queues.send(NUMBERS, number % 4, &number)));
+    send().await;
+    within(secs(3), runs.started(200)).await;
+    assert!(results.all().len() <= 8, "{:?}", results.all());
+
+    sleep_until(repaired_at).await;
+    send().await;
+    drained(&consumer).await;
+    assert!(results.all().into_iter().filter(|works| *works).count() >= 100);
 }

@@ -106,6 +106,7 @@ impl Window {
     pub(in crate::queue) fn detach(&mut self, id: CallId, departure: Departure, now: Millis) {
         let mut waiting = self.take_waiting();
         let Call { turn, worker, .. } = self.calls.remove(&id).unwrap_or_default();
+        self.failing.forget(id);
         if let Some(newest) = self.calls.values().next_back() {
             self.max_attempts = newest.terms.max_attempts;
         }
@@ -207,6 +208,8 @@ impl Window {
         let Call { ordinary, suspects, .. } = &self.calls[&id];
         let next = if is_suspect {
             suspects.messages.first()
+        } else if self.failing.is_paused(id, self.calls.len()) {
+            ordinary.messages.first()
         } else {
             ordinary.messages.first().into_iter().chain(self.ready.first()).min()
         };
@@ -244,7 +247,7 @@ impl Window {
         self.holder(worker).on_contact(now);
         match request {
             FromWorker::Announce(_) => self.detach(id, Departure::Lost, now),
-            FromWorker::Take(accepted) => self.on_take(id, accepted),
+            FromWorker::Take(accepted) => self.on_take(id, accepted, now),
             FromWorker::Outcomes(outcomes) => self.on_outcomes(id, worker, outcomes, now),
             FromWorker::Heartbeat(number) => {
                 self.mark_long_jobs(worker, now);
@@ -271,7 +274,7 @@ impl Window {
         self.stop_awaiting(worker, now);
     }
 
-    fn on_take(&mut self, id: CallId, accepted: Offer) {
+    fn on_take(&mut self, id: CallId, accepted: Offer, now: Millis) {
         let Call { turn: Turn::Idle, terms, .. } = self.calls[&id] else { return };
         let (is_suspect, count, max_crashes) = match accepted {
             Offer::Alone => (true, 1, u8::MAX),
@@ -302,6 +305,7 @@ impl Window {
                 awaited_changes = self.changes;
             }
             taken.push(position);
+            self.failing.on_taken(id, now);
         }
         self.call(id).turn = Turn::Taken(taken, awaited_changes);
     }
@@ -329,10 +333,25 @@ impl Window {
 
     fn on_outcomes(&mut self, id: CallId, worker: WorkerId, outcomes: Vec<(Position, Outcome)>, now: Millis) {
         for (position, outcome) in outcomes {
+            self.rate_worker(id, worker, position, &outcome, now);
             self.on_outcome(worker, position, outcome, now);
             if matches!(self.calls[&id].turn, Turn::Alone(alone) if alone == position) {
                 self.call(id).turn = Turn::Settling(self.changes);
             }
+        }
+    }
+
+    fn rate_worker(&mut self, id: CallId, worker: WorkerId, position: Position, outcome: &Outcome, now: Millis) {
+        let Some(entry) = self.entries.get_mut(&position).filter(|it| it.place == Place::Running(worker)) else {
+            return;
+        };
+        match outcome {
+            Outcome::Done => self.failing.on_done(id, entry.failed_by, now),
+            Outcome::Failed(_) | Outcome::FailedWith(..) => {
+                entry.failed_by = Some(id);
+                self.failing.on_failed(id);
+            }
+            Outcome::Undecodable(_) | Outcome::FailedForGood(_) | Outcome::Postponed(_) | Outcome::Dropped => {}
         }
     }
 

@@ -206,6 +206,7 @@ impl Window {
             next: None,
             place,
             last_call: CallId(0),
+            failed_by: None,
             unsuitable: Vec::new(),
             error: None,
         };

@@ -153,6 +153,7 @@ impl Window {
             .into_iter()
             .flatten()
             .map(|(time, _)| *time)
+            .chain(self.failing.poll_timeout())
             .min()
     }
 
@@ -166,6 +167,7 @@ impl Window {
             }
         }
         self.unload_delayed();
+        self.failing.handle_timeout(now);
         while let Some(position) = pop_due(&mut self.reservations, now) {
             self.share_reservation(position);
         }
