@@ -47,6 +47,13 @@ fn of_queue(queue: &QueueStats) -> Vec<Finding> {
             let severity = if consumer.backlog > consumer.running { Problem } else { Warning };
             findings.push(Finding::new(severity, "queue-section-unreached", &subject, text, advice));
         }
+        if consumer.clogged_sections > 0 {
+            let count = consumer.clogged_sections;
+            let text = format!("{count} of its 16 sections have reached the limit of keys that wait for a retry");
+            let advice =
+                "Other keys wait too. Fix failing jobs, and replace a long `retry_after` by a delayed message.";
+            findings.push(Finding::new(Problem, "queue-clogged", &subject, text, advice));
+        }
         if let Some(error) = &consumer.error {
             let advice = "Later messages of their keys wait. Look for `job failed` in the logs of the workers.";
             findings.push(Finding::new(Warning, "queue-jobs-fail", &subject, error, advice));
@@ -68,6 +75,13 @@ fn of_queue(queue: &QueueStats) -> Vec<Finding> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn clogged_section_is_reported() {
+        let mut queue = QueueStats::default();
+        queue.consumers.entry("billing".to_owned()).or_default().clogged_sections = 1;
+        assert!(serde_json::to_string(&of_queue(&queue)).unwrap().contains("queue-clogged"));
+    }
 
     #[test]
     fn section_without_a_worker_is_reported_only_beside_one_with_a_worker() {

@@ -104,7 +104,8 @@ impl JobError {
 
     /// Runs the message again after a delay, without using an attempt. Later messages of its key wait.
     ///
-    /// Nothing limits how often a handler does this. To give up at some time, put a deadline into the message.
+    /// Nothing limits how often a handler does this. To give up at some time, put a deadline into the message. Thousands of
+    /// postponed keys can [clog](super::ConsumerStats::clogged_sections) the queue.
     pub fn retry_after(delay: Duration) -> Self {
         Self(Decided {
             text: format!("the job runs again after {delay:?}"),

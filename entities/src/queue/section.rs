@@ -221,7 +221,7 @@ impl Section {
                 backlog: progress.backlog.len,
                 size: progress.size(),
                 dead_letters: progress.dead.len,
-                ..self.windows[name].stats(now)
+                ..self.windows[name].stats(state.log.positions.end, now)
             };
             (name.clone(), stats)
         });

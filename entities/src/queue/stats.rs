@@ -100,6 +100,10 @@ pub struct ConsumerStats {
     /// Runs that have ended without a result, because their worker has stopped or was lost. Failed attempts do not count.
     #[serde(default)]
     pub repeated_runs: u64,
+    /// How many of the 16 sections start no further keys, because too many of their keys wait for a retry. The limit is about
+    /// 10,000 keys in each section, and lower if these keys have long backlogs.
+    #[serde(default)]
+    pub clogged_sections: u64,
 }
 
 /// The messages that the entities of a host, or a [`LocalOutbox`](super::LocalOutbox), have stored but not forwarded yet.
@@ -139,6 +143,7 @@ impl ConsumerStats {
         self.workers = self.workers.max(other.workers);
         self.sections_without_workers += u64::from(other.workers == 0);
         self.repeated_runs = self.repeated_runs.saturating_add(other.repeated_runs);
+        self.clogged_sections = self.clogged_sections.saturating_add(other.clogged_sections);
         self.dead_letters = self.dead_letters.saturating_add(other.dead_letters);
         self.error = self.error.take().or(other.error);
     }

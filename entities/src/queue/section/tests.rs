@@ -320,3 +320,18 @@ fn small_store_limits_the_consumers_and_many_pins_fill_a_section() {
         assert_eq!(rig.section.stats(0).is_full, is_full);
     }
 }
+
+#[test]
+fn statistics_name_the_limit_of_postponed_keys() {
+    for (keys, clogged) in [(9_999, 0), (12_000, 1)] {
+        let mut rig = Rig::new(None);
+        rig.append(&Vec::from_iter((0..keys).flat_map(|key| items(&key.to_string(), 0..1, 0))), Source::Sender);
+        assert_eq!(rig.section.stats(0).consumers["a"].clogged_sections, 0);
+        while let taken @ [_, ..] = &rig.take()[..] {
+            taken.iter().for_each(|position| rig.finish(*position, Outcome::Postponed(DAY)));
+        }
+        rig.append(&items("healthy", 0..1, 0), Source::Sender);
+        assert_eq!(rig.take().len() as u64, 1 - clogged);
+        assert_eq!(rig.section.stats(0).consumers["a"].clogged_sections, clogged);
+    }
+}

@@ -242,13 +242,14 @@ impl Window {
         }
     }
 
-    /// Returns the figures that the stored state lacks.
-    pub(super) fn stats(&self, now: Millis) -> ConsumerStats {
+    /// Returns the figures that the stored state lacks. `end` is that of the log.
+    pub(super) fn stats(&self, end: Position, now: Millis) -> ConsumerStats {
         let oldest = self.entries.values().next();
         ConsumerStats {
             oldest_age: oldest.map(|entry| Duration::from_millis(now.saturating_sub(entry.time))),
             running: self.running() as u64,
             workers: self.calls.len() as u64,
+            clogged_sections: self.is_clogged(end).into(),
             repeated_runs: self.repeated_runs,
             error: self
                 .notes

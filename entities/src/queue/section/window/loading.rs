@@ -71,14 +71,23 @@ impl Window {
         self.entries.len() + self.skipped.ranges().len() + self.unread.ranges().len()
     }
 
-    /// Returns the position from which the window needs new messages now. `end` is that of the log.
-    pub(in crate::queue) fn wanted(&self, end: Position) -> Option<Position> {
-        let next = self.next_unread();
-        let has_room = self.entries.len() + self.exhausted.len() < MAX_LEN
+    fn has_room(&self) -> bool {
+        self.entries.len() + self.exhausted.len() < MAX_LEN
             && self.lines.len() < MAX_LEN
             && self.size < MAX_SIZE
             && self.ranges() < MAX_RANGES
-            && self.skipped_ranges < MAX_SKIPPED_RANGES;
+            && self.skipped_ranges < MAX_SKIPPED_RANGES
+    }
+
+    /// Returns whether messages that wait for a retry or for a suitable worker keep later ones from being read.
+    pub(super) fn is_clogged(&self, end: Position) -> bool {
+        let are_waiting = self.delayed.len() + self.parked.len() > self.lines.len() / 2;
+        are_waiting && !self.has_room() && self.next_unread() < end
+    }
+
+    /// Returns the position from which the window needs new messages now. `end` is that of the log.
+    pub(in crate::queue) fn wanted(&self, end: Position) -> Option<Position> {
+        let next = self.next_unread();
         let ready = self.ready.len() + self.inherited.waiting.len();
         let is_short = ready == 0 || ready < ENOUGH_READY && self.size < ENOUGH_SIZE;
         // Unread messages may be older than the retries that are ready.
@@ -86,7 +95,7 @@ impl Window {
         let is_needed = (is_short || has_only_retries) && self.has_workers();
         let is_claimed = self.claimed.range(next..).next().is_some();
         // Without workers, the first message only shows the age of the backlog.
-        let is_wanted = self.lines.is_empty() || has_room && (is_needed || is_claimed);
+        let is_wanted = self.lines.is_empty() || self.has_room() && (is_needed || is_claimed);
         Some(next).filter(|position| is_wanted && *position < end)
     }
 
