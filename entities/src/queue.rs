@@ -104,6 +104,7 @@
 //!   `Full`.
 
 mod cause;
+mod clock;
 mod consumer;
 mod dead_letters;
 mod error;

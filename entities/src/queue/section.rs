@@ -18,6 +18,7 @@ use std::time::Duration;
 pub(super) use self::draft::{Draft, MAX_OBSOLETE};
 pub(super) use self::ids::Ids;
 pub(super) use self::window::{CallId, Departure, HostCondition, Presence, Terms, Window};
+use super::clock::Offsets;
 use super::item::Item;
 use super::name::SectionKey;
 use super::protocol::{Failure, Options, Source};
@@ -69,6 +70,16 @@ impl Section {
 
     pub(super) fn state(&self) -> &State {
         &self.state
+    }
+
+    /// Returns the time of a section that was just loaded.
+    pub(super) fn resume_clock(&mut self, system: Millis) -> Millis {
+        self.state.offsets.resume(self.state.time, system)
+    }
+
+    /// No draft may exist.
+    pub(super) fn on_clock_step(&mut self, now: Millis, system: Millis) {
+        self.state.offsets = Offsets::after_step(now, system);
     }
 
     pub(super) fn next_due(&self) -> Option<Millis> {

@@ -38,6 +38,8 @@ pub use self::hosting::QueueHosting;
 use self::reach::Reach;
 use self::shared::Shared;
 use self::task::{Input, Task};
+use super::TARGET;
+use super::clock::{MIN_STEP, Steps};
 use super::item::PAGE_LEN;
 use super::name::{SectionKey, check_name};
 use super::protocol::work::{REPORT, WORK};
@@ -165,6 +167,18 @@ impl Server {
 
     fn all_sections(&self) -> Vec<Arc<Shared>> {
         lock(&self.sections).values().map(|handle| handle.shared.clone()).collect()
+    }
+
+    /// Wakes the sections after a step of the system's clock, so that idle ones save it too.
+    async fn watch_clock(&self, host: &Shards) {
+        let mut steps = Steps::new(host.clock);
+        loop {
+            sleep(Duration::from_millis(MIN_STEP)).await;
+            if steps.take() {
+                tracing::debug!(target: TARGET, "system clock was set");
+                self.all_sections().iter().for_each(|section| section.has_work.notify_one());
+            }
+        }
     }
 
     /// Starts the sections of each gained shard, so that they show their backlogs and remove finished messages.

@@ -21,7 +21,7 @@ mod first;
 
 use std::collections::BTreeMap;
 use std::ops::Range;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use distribute::__companion::as_stored;
 use distribute::message::Envelope;
@@ -30,6 +30,7 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
 use super::Cause;
+use super::clock::Offsets;
 use super::item::{Item, Items, MessageId};
 use super::name::SectionKey;
 use crate::error::{StoreError, explain};
@@ -50,16 +51,8 @@ pub(super) fn delay_millis(delay: Duration) -> Millis {
     delay.as_nanos().div_ceil(1_000_000).min(MAX_DELAY.into()) as Millis
 }
 
-/// Returns the time of the system. In a test, it advances with the virtual time of tokio.
-pub(super) fn system_time() -> Millis {
-    let real = std::time::Instant::now();
-    let of_tokio = tokio::time::Instant::now().into_std();
-    let time = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default() + of_tokio.saturating_duration_since(real);
-    time.saturating_sub(real.saturating_duration_since(of_tokio)).as_millis() as Millis
-}
-
 #[derive(Clone, Debug, Serialize, Deserialize, Message)]
-#[message(tag = "section")]
+#[message(tag = "section", version = 2, readable_since = 1, previous = first::State)]
 pub(super) struct State {
     /// Makes each state differ from all earlier ones, so that a save notices a late write.
     pub(super) saves: u64,
@@ -76,6 +69,7 @@ pub(super) struct State {
     pub(super) ids: IdState,
     /// Names of records that may still exist, and are never read again.
     pub(super) obsolete: Vec<String>,
+    pub(super) offsets: Offsets,
 }
 
 impl Default for State {
@@ -91,6 +85,7 @@ impl Default for State {
             unclaimed: Unclaimed { first: 1, size: 0 },
             ids: IdState::default(),
             obsolete: Vec::new(),
+            offsets: Offsets::default(),
         }
     }
 }

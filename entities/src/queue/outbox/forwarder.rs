@@ -13,10 +13,11 @@ use super::obstacles::{Obstacle, RefusedMessage};
 use super::reader::{Limits, Next, Reader, Waiting};
 use super::{Lane, Outbox};
 use crate::error::explain;
+use crate::queue::clock::system_time;
 use crate::queue::item::{GUEST_PAGE_LEN, Items, MessageId, PAGE_LEN};
 use crate::queue::name::SectionKey;
 use crate::queue::protocol::{Command, Options, Source};
-use crate::queue::stored::{Delay, HoldId, Millis, system_time};
+use crate::queue::stored::{Delay, HoldId, Millis};
 use crate::queue::{QueueError, TARGET};
 use crate::shards::Epochs;
 

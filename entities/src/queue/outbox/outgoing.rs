@@ -6,9 +6,10 @@ use std::time::Duration;
 
 use distribute::{Message, Node};
 
+use crate::queue::clock::system_time;
 use crate::queue::item::{Item, decode};
 use crate::queue::name::SectionKey;
-use crate::queue::stored::{Delay, DelayedItem, delay_millis, seal, system_time};
+use crate::queue::stored::{Delay, DelayedItem, delay_millis, seal};
 use crate::queue::{Queue, QueueError};
 use crate::store::Record;
 

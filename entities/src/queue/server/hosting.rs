@@ -113,6 +113,7 @@ impl QueueHosting {
                 biased;
                 () = host.stopped() => {}
                 () = server.reach.check_when_wanted(&host) => {}
+                () = server.watch_clock(&host) => {}
                 _ = join(server.finish_jobs(&host, &workers, duty), server.follow_shards(&host)) => {}
             }
         });

@@ -9,10 +9,11 @@ use tokio::time::Instant;
 use crate::error::StoreError;
 use crate::lock;
 use crate::protocol::group;
+use crate::queue::clock::system_time;
 use crate::queue::name::SectionKey;
 use crate::queue::protocol::work::CLAIM_HOSTS;
 use crate::queue::section::{CallId, Section, Window};
-use crate::queue::stored::{Millis, system_time};
+use crate::queue::stored::Millis;
 use crate::queue::{KIND, QueueStats, TARGET};
 use crate::shards::Shards;
 
@@ -49,8 +50,8 @@ impl Shared {
         }
     }
 
-    pub(super) fn load(&self, section: Section) {
-        let start = section.state().time.max(system_time());
+    pub(super) fn load(&self, mut section: Section) {
+        let start = section.resume_clock(system_time());
         *lock(&self.loaded) = Some(Loaded { section, start, started: Instant::now() });
     }
 

@@ -13,6 +13,7 @@ use super::shared::Shared;
 use super::{RETRY_DELAY, Server};
 use crate::LONGEST;
 use crate::phase::Phase;
+use crate::queue::clock::Steps;
 use crate::queue::protocol::{Command, Failure, Reply};
 use crate::queue::section::{MAX_OBSOLETE, Section, Window};
 use crate::queue::stored::Millis;
@@ -61,6 +62,9 @@ pub(super) struct Task {
     /// At most one. It runs beside the rounds, so that senders do not wait for it.
     removal: JoinSet<Option<usize>>,
     times: Times,
+    steps: Steps,
+    /// Whether the next host would not know that the system's clock was set.
+    has_unsaved_step: bool,
 }
 
 /// Times by the clock of the section. Failures of the store set the pauses.
@@ -88,6 +92,8 @@ impl Task {
         let store_full = server.store_full.subscribe();
         let host_full = server.host_full.subscribe();
         Self {
+            steps: Steps::new(shared.host.clock),
+            has_unsaved_step: false,
             server,
             shared,
             owned,
@@ -226,7 +232,8 @@ impl Task {
         let windows = || section.windows.values();
         let next_due = section.next_due().filter(|_| state.obsolete.len() < MAX_OBSOLETE);
         let times = [
-            (self.is_unsure || windows().any(Window::needs_save) || state.can_unpin()).then_some(saves_from),
+            (self.is_unsure || self.has_unsaved_step || windows().any(Window::needs_save) || state.can_unpin())
+                .then_some(saves_from),
             windows().any(Window::has_dead_letters).then_some(records_from),
             windows().any(|window| window.needs_read(state.log.positions.end)).then_some(reads_from),
             windows().any(Window::has_absent).then_some(now + ABSENCE_INTERVAL),

@@ -1,9 +1,34 @@
 //! Version 1 of the stored types that have changed. Releases before 0.1.5 write it.
 
+use std::collections::BTreeMap;
+
 use distribute::Message;
 use serde::{Deserialize, Serialize};
 
-use super::{Cause, Item, Millis, Position};
+use super::{Cause, ConsumerId, IdState, Item, Log, Millis, Offsets, Position, Progress, Unclaimed};
+
+#[derive(Serialize, Deserialize, Message)]
+#[message(tag = "section")]
+pub(super) struct State {
+    saves: u64,
+    time: Millis,
+    max_size: u64,
+    retention: Millis,
+    log: Log,
+    consumers: BTreeMap<String, Progress>,
+    next_consumer: ConsumerId,
+    unclaimed: Unclaimed,
+    ids: IdState,
+    obsolete: Vec<String>,
+}
+
+impl From<State> for super::State {
+    fn from(state: State) -> Self {
+        let State { saves, time, max_size, retention, log, consumers, next_consumer, unclaimed, ids, obsolete } = state;
+        let offsets = Offsets::default();
+        Self { saves, time, max_size, retention, log, consumers, next_consumer, unclaimed, ids, obsolete, offsets }
+    }
+}
 
 #[derive(Serialize, Deserialize, Message)]
 #[message(tag = "dead")]

@@ -8,6 +8,7 @@ use super::{Applied, Input, Outdated, RETRY_MILLIS, Task};
 use crate::error::StoreError;
 use crate::protocol::Rejection;
 use crate::queue::TARGET;
+use crate::queue::clock::system_time;
 use crate::queue::protocol::{Command, Failure, Reply};
 use crate::queue::section::Draft;
 use crate::shards::SaveFailure;
@@ -78,12 +79,13 @@ impl Task {
         let mut replies = self.apply_discards().await;
         let mut read = if may_read { self.fill_windows().await } else { Ok(()) };
         self.shared.check_workers(&self.server.reach);
+        self.follow_clock();
         // The rest is for the state and the last addition.
         let room = if round == Round::Reserve { RESERVE_SIZE } else { self.shared.host.max_batch_size().div_ceil(4) };
         let adds_records = matches!(round, Round::Ordinary | Round::Last) && self.now() >= self.times.records_from;
         let mut draft = self.with(|section, now| section.draft(now, room, adds_records));
         self.shared.changed.send_replace(());
-        draft.needs_save |= self.is_unsure || round == Round::Last && self.is_stored();
+        draft.needs_save |= self.is_unsure || self.has_unsaved_step || round == Round::Last && self.is_stored();
         if may_read && (adds_records || round == Round::Reserve && draft.state.obsolete.is_empty()) {
             read = read.and(self.release_delayed(&mut draft).await);
         }
@@ -109,6 +111,13 @@ impl Task {
             }
         }
         Ok(saved.is_ok())
+    }
+
+    fn follow_clock(&mut self) {
+        if self.steps.take() {
+            self.with(|section, now| section.on_clock_step(now, system_time()));
+            self.has_unsaved_step = self.is_stored();
+        }
     }
 
     fn on_read(&mut self, result: Result<(), StoreError>) {
@@ -155,6 +164,7 @@ impl Task {
                 Err(SaveFailure::Outdated) => return Err(Outdated),
             };
             self.is_unsure = false;
+            self.has_unsaved_step = false;
         }
         self.with(|section, now| section.commit(draft, annex, now));
         self.shared.changed.send_replace(());

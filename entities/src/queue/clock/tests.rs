@@ -1,0 +1,83 @@
+//! Delays beside a clock that is wrong, or is set.
+
+use std::cell::Cell;
+
+use distribute::Node;
+use kit::{World, millis, secs};
+use tokio::time::{Instant, sleep};
+
+use super::*;
+use crate::store::Fault;
+use crate::{MemoryStore, Queue, Queues};
+
+thread_local! {
+    /// Milliseconds by which the system's clock is ahead.
+    pub(super) static ERROR: Cell<i64> = const { Cell::new(0) };
+}
+
+const HOUR: i64 = 3_600_000;
+const NUMBERS: Queue<u64> = Queue::new("numbers");
+
+async fn lone_node() -> (World, Node) {
+    let world = World::new(1);
+    let node = world.cluster(1).await.remove(0);
+    (world, node)
+}
+
+/// Starts a host, and returns the seconds at which two messages run.
+async fn two_starts(node: &Node, store: MemoryStore, since: Instant) -> [u64; 2] {
+    let queues = Queues::new(node);
+    queues.host(store).await.unwrap();
+    let (starts, mut started) = tokio::sync::mpsc::unbounded_channel();
+    tokio::spawn(queues.consumer(NUMBERS, "a").run(async move |_| starts.send(since.elapsed() + millis(100))));
+    [started.recv().await, started.recv().await].map(|time| time.unwrap().as_secs())
+}
+
+#[tokio::test(start_paused = true)]
+async fn correction_changes_no_delay_although_the_host_crashes() {
+    for error in [-HOUR, HOUR] {
+        ERROR.set(error);
+        let store = MemoryStore::new();
+        let connection = store.connect();
+        let (_world, node) = lone_node().await;
+        let queues = Queues::new(&node);
+        queues.host(connection.clone()).await.unwrap();
+        queues.consumer(NUMBERS, "a").create().await.unwrap();
+        let started = Instant::now();
+        queues.send(NUMBERS, "before", &1).delay(secs(30)).await.unwrap();
+        sleep(secs(5)).await;
+        ERROR.set(0);
+        queues.send(NUMBERS, "after", &2).delay(secs(30)).await.unwrap();
+        sleep(secs(2)).await;
+        connection.set_faults(|_| Some(Fault::Hang));
+        let (_world, next) = lone_node().await;
+        assert_eq!(two_starts(&next, store, started).await, [30, 35], "{error} ms");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn step_of_a_second_is_noticed_once() {
+    let (_world, node) = lone_node().await;
+    let mut steps = Steps::new(node.lease_clock());
+    let noticed = [500, 1500, 1500, 0].map(|error| {
+        ERROR.set(error);
+        steps.take()
+    });
+    assert_eq!(noticed, [false, true, false, true]);
+}
+
+#[test]
+fn host_with_a_wrong_clock_affects_no_later_host() {
+    // The times of the system at which hosts load and save the section, ten units after each other.
+    for (systems, expected) in
+        [([5000, 10, 5020, 5030], [5000, 5000, 5020, 5030]), ([9000, 10, 20, 30], [9000, 9000, 9010, 9020])]
+    {
+        let mut offsets = Offsets::default();
+        let mut time = 0;
+        let times = systems.map(|system| {
+            time = offsets.resume(time, system);
+            time
+        });
+        assert_eq!(times, expected);
+    }
+}
