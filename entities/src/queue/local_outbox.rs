@@ -29,6 +29,9 @@ const SUBJECT: &str = "local outbox";
 /// The only shard. Each `open` starts an epoch of it, which orders the records of all runs.
 const SHARD: u16 = 0;
 
+/// A sequence has the epoch above these bits, so that two outboxes of a store never choose the same name.
+const SEQUENCE_BITS: u32 = 36;
+
 /// Remaining time that a send needs to repeat its save.
 const RETRY_TIME: Duration = Duration::from_millis(500);
 
@@ -139,7 +142,8 @@ impl LocalOutbox {
             let epoch = start_epoch(&*store).await?;
             let (_, epochs) = watch::channel([(SHARD, epoch)].into());
             let outbox = Outbox::new(node, store.clone(), KIND, epochs);
-            outbox.scan(vec![SHARD]).await?;
+            let first_sequence = epoch << SEQUENCE_BITS;
+            outbox.resume(SHARD, first_sequence).await?;
 
             let (ended, end) = watch::channel(None);
             let (_is_open, dropped) = oneshot::channel();
@@ -157,7 +161,7 @@ impl LocalOutbox {
                 outbox,
                 requests,
                 epoch,
-                sequence: AtomicU64::new(0),
+                sequence: AtomicU64::new(first_sequence),
                 saves,
                 end,
                 _is_open,
@@ -238,7 +242,8 @@ impl LocalOutbox {
     async fn store(self, outgoing: Outgoing, timeout: Duration) -> Result<(), QueueError> {
         let Self(opened) = self;
         opened.outbox.check(&outgoing, opened.store.dyn_max_write_size())?;
-        let records = outgoing.into_records(SHARD, opened.epoch, opened.sequence.fetch_add(1, Ordering::Relaxed));
+        let stamp = opened.outbox.stamp(opened.epoch, opened.sequence.fetch_add(1, Ordering::Relaxed));
+        let records = outgoing.into_records(SHARD, stamp);
         let writes = [RecordWrite::without_state(SHARD, opened.epoch, records)];
         let running = opened.saves.subscribe();
         opened.flush_if_reopened();

@@ -7,9 +7,11 @@ mod forwarder;
 mod obstacles;
 mod outgoing;
 mod reader;
+mod timeline;
+mod waiting;
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use distribute::Node;
@@ -21,11 +23,13 @@ use self::forwarder::Forwarder;
 use self::obstacles::Obstacles;
 pub use self::obstacles::RefusedMessage;
 pub(crate) use self::outgoing::Outgoing;
-use self::outgoing::{DELAYED_PREFIX, PREFIX};
+use self::outgoing::{DELAYED_PREFIX, PREFIX, Stamp};
+use self::timeline::{Found, Timeline};
 use super::name::SectionKey;
 use super::requests::Requests;
 use super::{OutboxStats, QueueError, TARGET};
 use crate::error::{StoreError, explain};
+use crate::lock;
 use crate::shards::Epochs;
 use crate::store::{DynStore, Record, RecordRemoval, RecordScan};
 
@@ -42,6 +46,7 @@ pub(crate) struct Outbox {
     store: Arc<dyn DynStore>,
     kind: &'static str,
     epochs: watch::Receiver<Epochs>,
+    timeline: Mutex<Timeline>,
     requests: Requests,
     max_message_size: usize,
     /// Receivers learn when a lane ends or fails.
@@ -59,6 +64,8 @@ struct Lane {
     /// The lowest [`order`] of the records that were added or unblocked since the start of the last read.
     unread: Option<String>,
     has_delayed: bool,
+    /// Reason why delayed messages stay here until they are due.
+    delay_error: Option<QueueError>,
     obstacles: Obstacles,
     /// Whether all records wait behind obstacles.
     is_blocked: bool,
@@ -84,7 +91,7 @@ impl Lane {
     }
 
     fn error(&self) -> Option<&QueueError> {
-        self.error.as_ref().or_else(|| self.obstacles.first_error())
+        self.error.as_ref().or_else(|| self.obstacles.first_error()).or(self.delay_error.as_ref())
     }
 
     fn remove(&mut self, shard: u16, size: u64) {
@@ -106,6 +113,7 @@ impl Outbox {
             store,
             kind,
             epochs,
+            timeline: Mutex::new(Timeline::new(node.lease_clock())),
             requests: Requests::of(node),
             max_message_size: node.config().max_message_size,
             lanes: watch::Sender::default(),
@@ -128,6 +136,15 @@ impl Outbox {
             }
         }
         Ok(())
+    }
+
+    /// Returns the place in the order for the messages of a write that starts now.
+    pub(crate) fn stamp(&self, epoch: u64, sequence: u64) -> Stamp {
+        self.timeline().stamp(epoch, sequence)
+    }
+
+    fn timeline(&self) -> Timeline {
+        *lock(&self.timeline)
     }
 
     fn change(&self, change: impl FnOnce(&mut BTreeMap<SectionKey, Lane>)) {
@@ -214,7 +231,8 @@ impl Outbox {
                     lane.size = lane.sizes.values().sum();
                 }
             });
-            match self.scan(epochs.keys().copied().filter(|shard| !scanned.contains_key(shard)).collect()).await {
+            match self.scan(epochs.keys().copied().filter(|shard| !scanned.contains_key(shard)).collect(), |_| ()).await
+            {
                 Ok(()) if changes.changed().await.is_err() => return,
                 Ok(()) => scanned = epochs,
                 Err(StoreError::Unsupported(_)) => sleep(PAUSE_AFTER_REFUSAL).await,
@@ -227,13 +245,22 @@ impl Outbox {
         }
     }
 
-    pub(super) async fn scan(&self, shards: Vec<u16>) -> Result<(), StoreError> {
+    /// Finds the records of the only shard, before any is added.
+    pub(super) async fn resume(&self, shard: u16, first_sequence: u64) -> Result<(), StoreError> {
+        let mut found = Found::default();
+        self.scan(vec![shard], |record| found.add(record)).await?;
+        lock(&self.timeline).continue_after(found, first_sequence);
+        Ok(())
+    }
+
+    async fn scan(&self, shards: Vec<u16>, mut on_record: impl FnMut(&Record)) -> Result<(), StoreError> {
         // The start of both prefixes.
         let mut scan = RecordScan::new(shards, PREFIX.trim_end());
         loop {
             let records = self.read(&scan).await?;
             let Some(last) = records.last() else { return Ok(()) };
             scan.continue_after(last);
+            records.iter().for_each(&mut on_record);
             self.on_added(&records);
         }
     }

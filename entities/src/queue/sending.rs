@@ -87,12 +87,16 @@ impl Sending {
     /// longer one counts as 100 years.
     ///
     /// **When the message is due, it joins the end of its key's queue.** It thus holds up no later message, and
-    /// messages with the same delay keep their order. The time that it spends in an outbox counts towards the delay, by
-    /// the clock of the sender. [`Consumer::cancel`](super::Consumer::cancel) discards it.
+    /// messages with the same delay keep their order. The time that it spends in an outbox counts towards the delay.
+    /// [`Consumer::cancel`](super::Consumer::cancel) discards it once the queue has it.
+    ///
+    /// Setting the system's clock changes no delay. That clock only measures the time between two processes of a host or
+    /// of an outbox, so a delay is wrong by the difference if their clocks disagree.
     ///
     /// Delayed messages have a [limit](super::Queues::set_max_size) of their own, beyond which the send fails with
-    /// [`QueueError::TooManyDelayed`]. It fails with [`QueueError::Unsupported`] if the host or the gate has version
-    /// 0.1.3. In both cases, an outbox keeps the message as [refused](super::LocalOutbox::refused).
+    /// [`QueueError::TooManyDelayed`]. An outbox then keeps its delayed messages until they fit or are due, and forwards
+    /// the others. If the host or the gate has version 0.1.3, the send fails with [`QueueError::Unsupported`], and an outbox
+    /// keeps the message as [refused](super::LocalOutbox::refused).
     pub fn delay(mut self, delay: Duration) -> Self {
         self.delay = delay;
         self

@@ -8,10 +8,11 @@
 //! | that key, ` dead `, the id of the consumer, a space and the position | [`Dead`] |
 //! | that key, ` annex ` and the number of its save | [`Annex`] |
 //! | that key, ` later `, and time, save, index and number of exempt consumers, with spaces between them | [`Delayed`] |
-//! | in the kind of the sender: `outbox `, that key, and epoch, sequence, index and shard, each after a space | [`Item`] |
+//! | in the kind of the sender: `outbox `, that key, and series, time, sequence, index and shard, each after a space | [`Item`] |
 //! | the same with `outbox-later ` | [`DelayedItem`] |
 //!
-//! Hosts and outboxes of 0.1.3 ignore and keep the annex and both sorts of delayed messages.
+//! Hosts and outboxes of 0.1.3 ignore and keep the annex and both sorts of delayed messages. Outboxes before 0.1.5 write
+//! no time, and their series is the epoch.
 //!
 //! Numbers in names are hexadecimal. A value is an `Envelope` without a shape, followed by the first 16 bytes of the SHA-256 of
 //! its name and that envelope. Fields are read by position, so each edit needs a new version of its type. Earlier releases

@@ -8,7 +8,7 @@ use tokio::time::{Instant, sleep};
 
 use super::*;
 use crate::store::Fault;
-use crate::{MemoryStore, Queue, Queues};
+use crate::{LocalOutbox, MemoryStore, Queue, Queues};
 
 thread_local! {
     /// Milliseconds by which the system's clock is ahead.
@@ -52,6 +52,22 @@ async fn correction_changes_no_delay_although_the_host_crashes() {
         connection.set_faults(|_| Some(Fault::Hang));
         let (_world, next) = lone_node().await;
         assert_eq!(two_starts(&next, store, started).await, [30, 35], "{error} ms");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn correction_changes_no_delay_in_an_outbox() {
+    for error in [-HOUR, HOUR] {
+        ERROR.set(error);
+        let (_world, node) = lone_node().await;
+        let outbox = LocalOutbox::open(&node, MemoryStore::new()).await.unwrap();
+        let started = Instant::now();
+        for number in [1, 2] {
+            outbox.send(NUMBERS, "k", &number).delay(secs(50)).await.unwrap();
+            ERROR.set(0);
+            sleep(secs(10)).await;
+        }
+        assert_eq!(two_starts(&node, MemoryStore::new(), started).await, [50, 60], "{error} ms");
     }
 }
 

@@ -10,14 +10,14 @@ use distribute::error::CallError;
 use tokio::time::{Instant, timeout_at};
 
 use super::obstacles::{Obstacle, RefusedMessage};
-use super::reader::{Limits, Next, Reader, Waiting};
+use super::reader::{Limits, Next, Reader};
+use super::waiting::Waiting;
 use super::{Lane, Outbox};
 use crate::error::explain;
-use crate::queue::clock::system_time;
 use crate::queue::item::{GUEST_PAGE_LEN, Items, MessageId, PAGE_LEN};
 use crate::queue::name::SectionKey;
 use crate::queue::protocol::{Command, Options, Source};
-use crate::queue::stored::{Delay, HoldId, Millis};
+use crate::queue::stored::{HoldId, Millis};
 use crate::queue::{QueueError, TARGET};
 use crate::shards::Epochs;
 
@@ -30,6 +30,9 @@ const PASSED_SIZE_PER_MILLI: u64 = 16 << 10;
 
 /// Limit for the time of one request, which doubles after each timeout.
 const MAX_TIMEOUT: Duration = Duration::from_secs(1800);
+
+/// Time in which a host appends the delayed messages that are due, and thus makes room for others.
+const RELEASE_TIME: Duration = Duration::from_secs(1);
 
 /// Size of the first batch, in bytes. It doubles with each success, so a slow path is not flooded.
 const FIRST_BATCH_SIZE: usize = 16 << 10;
@@ -113,6 +116,10 @@ impl Forwarder {
             }
             self.retry_if_due(obstacle).await?;
         }
+        if self.reader.only_due_until.take_if(|until| *until <= Instant::now()).is_some() {
+            self.batch.size = 1;
+            self.with_lane(|lane| lane.read_from(""));
+        }
         self.batch.len = self.batch.len.min(if self.outbox.requests.is_of_guest() { GUEST_PAGE_LEN } else { PAGE_LEN });
         self.batch.size = self.batch.size.min(self.reader.max_size());
         match self.reader.next(&self.epochs, self.batch).await? {
@@ -126,15 +133,34 @@ impl Forwarder {
     }
 
     async fn forward_or_block(&mut self, batch: &[Waiting]) -> Result<(), QueueError> {
+        let timeline = self.outbox.timeline();
+        let has_early = batch.iter().any(|waiting| timeline.remaining(waiting, &self.epochs) > 0);
         let Err(error) = self.forward(batch).await else {
+            if has_early {
+                self.with_lane(|lane| lane.delay_error = None);
+            }
             self.batch = Limits { len: 2 * self.batch.len, size: FIRST_BATCH_SIZE.max(2 * self.batch.size) };
             return Ok(());
         };
+        if has_early && matches!(error, QueueError::TooManyDelayed(_) | QueueError::Full { .. }) {
+            self.keep_delayed(error);
+            return Ok(());
+        }
         let Some(obstacle) = Obstacle::of(&error) else { return Err(error) };
         // The refusal of a batch does not name its message.
         self.batch.len = 1;
         let [Waiting { record, item, .. }] = batch else { return Ok(()) };
         self.block(obstacle, RefusedMessage::new(&self.section, record, Some(item.key.clone()), error))
+    }
+
+    /// A message that is not due holds up no other one, so it is no obstacle.
+    fn keep_delayed(&mut self, error: QueueError) {
+        self.warn_once(&error);
+        self.reader.only_due_until = Some(Instant::now() + RELEASE_TIME);
+        self.with_lane(|lane| {
+            lane.error = None;
+            lane.delay_error = Some(error);
+        });
     }
 
     fn block(&mut self, obstacle: Obstacle, message: RefusedMessage) -> Result<(), QueueError> {
@@ -238,14 +264,15 @@ impl Forwarder {
 
     /// The result is empty if all messages are due.
     fn remaining_delays(&self, batch: &[Waiting]) -> Vec<Millis> {
-        let time = system_time();
+        let timeline = self.outbox.timeline();
         let now = Instant::now();
-        let remaining = |Delay { start, length }| {
-            let after_last =
-                self.last_due.get(&length).map(|due| due.saturating_duration_since(now).as_millis() as Millis + 1);
-            length.saturating_sub(time.saturating_sub(start)).max(after_last.unwrap_or(0))
+        let remaining = |waiting: &Waiting| {
+            let last_due = waiting.delay.and_then(|delay| self.last_due.get(&delay.length));
+            let last_due = last_due.filter(|due| now < **due + RELEASE_TIME);
+            let after_last = last_due.map_or(0, |due| due.saturating_duration_since(now).as_millis() as Millis + 1);
+            timeline.remaining(waiting, &self.epochs).max(after_last)
         };
-        let delays: Vec<_> = batch.iter().map(|waiting| waiting.delay.map_or(0, remaining)).collect();
+        let delays: Vec<_> = batch.iter().map(remaining).collect();
         if delays.iter().all(|delay| *delay == 0) { Vec::new() } else { delays }
     }
 
@@ -283,7 +310,8 @@ impl Forwarder {
         });
         let Some(has_unread) = has_unread else { return };
         self.outbox.lanes.send_modify(|_| ());
-        let due = self.retries.iter().filter_map(|retry| retry.due).min().expect("each obstacle has a retry");
+        let retries = self.retries.iter().filter_map(|retry| retry.due);
+        let due = retries.chain(self.reader.only_due_until).min().expect("each obstacle has a retry");
         let _ = timeout_at(due, has_unread.notified()).await;
     }
 
@@ -299,7 +327,7 @@ impl Forwarder {
         let mut has_ended = false;
         self.outbox.change(|lanes| {
             let lane = &lanes[&self.section];
-            has_ended = lane.unread.is_none() && lane.obstacles.is_empty();
+            has_ended = lane.unread.is_none() && lane.obstacles.is_empty() && self.reader.only_due_until.is_none();
             if has_ended {
                 lanes.remove(&self.section);
             }

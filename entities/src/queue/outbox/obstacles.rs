@@ -56,9 +56,9 @@ impl Obstacle {
     pub(super) fn of(error: &QueueError) -> Option<Self> {
         match error {
             QueueError::Full { .. } => Some(Self::Full),
-            QueueError::Call(CallError::NotSent(SendError::TooLarge { .. }))
-            | QueueError::Unsupported
-            | QueueError::TooManyDelayed(_) => Some(Self::Lasting),
+            QueueError::Call(CallError::NotSent(SendError::TooLarge { .. })) | QueueError::Unsupported => {
+                Some(Self::Lasting)
+            }
             QueueError::Call(CallError::NotSent(_)) => None,
             QueueError::Call(error) if error.is_permanent() => Some(Self::Lasting),
             _ => None,

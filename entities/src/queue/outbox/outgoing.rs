@@ -9,7 +9,7 @@ use distribute::{Message, Node};
 use crate::queue::clock::system_time;
 use crate::queue::item::{Item, decode};
 use crate::queue::name::SectionKey;
-use crate::queue::stored::{Delay, DelayedItem, delay_millis, seal};
+use crate::queue::stored::{Delay, DelayedItem, Millis, delay_millis, seal};
 use crate::queue::{Queue, QueueError};
 use crate::store::Record;
 
@@ -18,8 +18,22 @@ pub(super) const PREFIX: &str = "outbox ";
 pub(super) const DELAYED_PREFIX: &str = "outbox-later ";
 
 /// Upper bound for the size of a record without its item and the key of its section, in bytes.
-const RECORD_OVERHEAD: usize = 112;
+const RECORD_OVERHEAD: usize = 125;
 const DELAY_OVERHEAD: usize = 32;
+
+/// The place of a message in the [timeline](super::timeline) of its outbox.
+#[derive(Clone, Copy)]
+pub(crate) struct Stamp {
+    pub(super) series: u64,
+    pub(super) due: Millis,
+    pub(super) sequence: u64,
+}
+
+impl fmt::Display for Stamp {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:016x} {:012x} {:016x}", self.series, self.due, self.sequence)
+    }
+}
 
 type Addressed = (SectionKey, Item, Option<Delay>);
 
@@ -79,12 +93,12 @@ impl Outgoing {
         of_queue.map(|(_, item, _)| Ok((item.key.to_string(), decode(&item.envelope()?, None)?))).collect()
     }
 
-    /// The names of the records increase with each write of their sender.
-    pub(crate) fn into_records(self, shard: u16, epoch: u64, sequence: u64) -> Vec<Record> {
+    pub(crate) fn into_records(self, shard: u16, sent: Stamp) -> Vec<Record> {
         assert!(self.error.is_none(), "the messages are checked before their save");
         let record = |(index, (section, item, delay)): (_, Addressed)| {
             let prefix = if delay.is_some() { DELAYED_PREFIX } else { PREFIX };
-            let name = format!("{prefix}{section} {epoch:016x} {sequence:016x} {index:08x} {shard:03x}");
+            let stamp = Stamp { due: sent.due + delay.map_or(0, |delay| delay.length), ..sent };
+            let name = format!("{prefix}{section} {stamp} {index:08x} {shard:03x}");
             let value = match delay {
                 Some(delay) => seal(&name, &DelayedItem { item, delay }),
                 None => seal(&name, &item),

@@ -6,12 +6,15 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use tokio::time::Instant;
+
 use super::outgoing::{DELAYED_PREFIX, PREFIX};
+use super::timeline::end_of_series;
+use super::waiting::Waiting;
 use super::{Outbox, order};
 use crate::error::StoreError;
-use crate::queue::item::{Item, PAGE_LEN, PAGE_SIZE};
+use crate::queue::item::{PAGE_LEN, PAGE_SIZE};
 use crate::queue::name::SectionKey;
-use crate::queue::stored::{Delay, DelayedItem, unseal};
 use crate::shards::Epochs;
 use crate::store::{Record, RecordScan};
 
@@ -22,6 +25,8 @@ pub(super) struct Reader {
     cursor: String,
     /// Shards that wait until the others have had a turn. Names start with the epoch, so some shards would always be first.
     served: BTreeSet<u16>,
+    /// Present while only due messages are read, because the queue has no space for delayed ones.
+    pub(super) only_due_until: Option<Instant>,
 }
 
 /// A number of records, and a size in bytes at which no more are added.
@@ -29,23 +34,6 @@ pub(super) struct Reader {
 pub(super) struct Limits {
     pub(super) len: usize,
     pub(super) size: usize,
-}
-
-pub(super) struct Waiting {
-    pub(super) record: Record,
-    pub(super) item: Item,
-    pub(super) delay: Option<Delay>,
-}
-
-impl Waiting {
-    pub(super) fn decode(record: &Record) -> Result<Self, StoreError> {
-        let record = record.clone();
-        if !record.name.starts_with(DELAYED_PREFIX) {
-            return Ok(Self { item: unseal(&record.name, &record.value)?, delay: None, record });
-        }
-        let DelayedItem { item, delay } = unseal(&record.name, &record.value)?;
-        Ok(Self { item, delay: Some(delay), record })
-    }
 }
 
 pub(super) enum Next {
@@ -57,7 +45,7 @@ pub(super) enum Next {
 
 impl Reader {
     pub(super) fn new(outbox: Arc<Outbox>, section: SectionKey) -> Self {
-        Self { outbox, section, cursor: String::new(), served: BTreeSet::new() }
+        Self { outbox, section, cursor: String::new(), served: BTreeSet::new(), only_due_until: None }
     }
 
     pub(super) async fn next(&mut self, epochs: &Epochs, limits: Limits) -> Result<Next, StoreError> {
@@ -113,7 +101,7 @@ impl Reader {
                 size += waiting.record.value.len();
                 batch.push(waiting);
             } else if batch.is_empty() {
-                self.cursor = format!("{} ", order(&waiting.record.name));
+                self.cursor = after(&waiting.record);
             }
         }
         if batch.is_empty() { damaged.unwrap_or(Next::Nothing) } else { Next::Batch(batch) }
@@ -122,7 +110,7 @@ impl Reader {
     async fn read_in_turn(&mut self, epochs: &Epochs, limits: Limits) -> Result<Vec<Record>, StoreError> {
         loop {
             let shards: Vec<_> = epochs.keys().copied().filter(|shard| !self.served.contains(shard)).collect();
-            let records = self.read_both_sorts(&shards, limits).await?;
+            let records = self.read_both_sorts(&shards, epochs, limits).await?;
             if records.len() >= limits.len
                 || records.iter().map(|record| record.value.len()).sum::<usize>() >= limits.size
             {
@@ -136,24 +124,54 @@ impl Reader {
         }
     }
 
-    async fn read_both_sorts(&self, shards: &[u16], limits: Limits) -> Result<Vec<Record>, StoreError> {
+    async fn read_both_sorts(
+        &self,
+        shards: &[u16],
+        epochs: &Epochs,
+        limits: Limits,
+    ) -> Result<Vec<Record>, StoreError> {
         // These are first, so that the second read has each plain message that was sent before one of them.
         let has_delayed = self.outbox.lanes.borrow()[&self.section].has_delayed;
-        let delayed = if has_delayed { self.read(DELAYED_PREFIX, shards, limits).await? } else { Vec::new() };
-        let mut records = self.read(PREFIX, shards, limits).await?;
+        let delayed = if has_delayed { self.read_delayed(shards, epochs, limits).await? } else { Vec::new() };
+        let mut records = self.read(PREFIX, &self.cursor, shards, limits).await?;
         // Each page may have ended before further records.
-        let end = [delayed.last(), records.last()].into_iter().flatten().map(|last| order(&last.name).to_owned()).min();
-        if !delayed.is_empty() {
-            records.extend(delayed);
-            records.retain(|record| Some(order(&record.name)) <= end.as_deref());
-            records.sort_by(|one, other| order(&one.name).cmp(order(&other.name)));
+        let Some(mut end) = delayed.last().map(after) else { return Ok(records) };
+        if let Some(end_of_plain) = records.last().map(after).filter(|end_of_plain| *end_of_plain < end) {
+            // Without this read, a steady flow of plain messages would keep the delayed ones here until they are due.
+            let further = self.read(PREFIX, &end_of_plain, shards, Limits { len: 1, ..limits }).await?;
+            if !further.is_empty() {
+                end = end_of_plain;
+            }
         }
+        records.extend(delayed);
+        records.retain(|record| order(&record.name) < end.as_str());
+        records.sort_by(|one, other| order(&one.name).cmp(order(&other.name)));
         Ok(records)
     }
 
-    async fn read(&self, prefix: &str, shards: &[u16], limits: Limits) -> Result<Vec<Record>, StoreError> {
+    async fn read_delayed(&self, shards: &[u16], epochs: &Epochs, limits: Limits) -> Result<Vec<Record>, StoreError> {
+        let timeline = self.outbox.timeline();
+        let is_early = |record: &Record| Waiting::decode(record).is_ok_and(|it| timeline.remaining(&it, epochs) > 0);
+        let mut start = self.cursor.clone();
+        loop {
+            let mut records = self.read(DELAYED_PREFIX, &start, shards, limits).await?;
+            let first_early = self.only_due_until.and_then(|_| records.iter().position(is_early));
+            if first_early != Some(0) {
+                records.truncate(first_early.unwrap_or(usize::MAX));
+                return Ok(records);
+            }
+            start = end_of_series(&records[0]);
+        }
+    }
+
+    async fn read(&self, prefix: &str, start: &str, shards: &[u16], limits: Limits) -> Result<Vec<Record>, StoreError> {
         let mut scan = RecordScan::new(shards.to_vec(), &format!("{prefix}{} ", self.section));
-        scan.start.push_str(&self.cursor);
+        scan.start.push_str(start);
         self.outbox.read(&RecordScan { size: limits.size as u32, limit: limits.len as u16, ..scan }).await
     }
+}
+
+/// Returns the lowest [`order`] above that of a record.
+fn after(record: &Record) -> String {
+    format!("{} ", order(&record.name))
 }

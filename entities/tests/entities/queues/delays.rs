@@ -12,6 +12,7 @@ use tokio::time::{Instant, sleep};
 use super::outboxes::Sender;
 use super::runs::Runs;
 use super::{Events, FILES, Inbox, Member, NUMBERS, records, send_all, start};
+use crate::cluster::Cluster;
 
 fn seconds_of_starts(runs: &Runs, since: Instant) -> Vec<(u64, u64)> {
     runs.all().iter().map(|run| (run.value, (run.started - since).as_secs())).collect()
@@ -58,7 +59,7 @@ async fn time_in_an_outbox_counts_and_no_message_passes_an_earlier_plain_one() {
     till.queues.stats(NUMBERS).await.unwrap();
     LocalOutbox::open(&till.node, disk).await.unwrap().flush().await.unwrap();
     runs.started(5).await;
-    assert_eq!((runs.values(), seconds_of_starts(&runs, started)[4].1), (vec![0, 1, 3, 4, 2], 100));
+    assert_eq!((runs.values(), seconds_of_starts(&runs, started)[4].1), (vec![0, 3, 1, 4, 2], 100));
 }
 
 #[tokio::test(start_paused = true)]
@@ -122,4 +123,62 @@ async fn short_delays_fill_a_backlog_only_to_twice_its_limit() {
         assert_eq!(matches!(sent, Err(QueueError::Full { .. })), number == 10);
         sleep(millis(5)).await;
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn outage_does_not_change_the_order_of_a_key() {
+    for case in ["outbox", "restarted outbox", "entity"] {
+        let cluster = Cluster::new().await;
+        let senders = Entities::<Sender>::new(&cluster.seed);
+        senders.host(cluster.store.connect()).await.unwrap();
+        let disk = MemoryStore::new();
+        let mut outbox = LocalOutbox::open(&cluster.seed, disk.connect()).await.unwrap();
+        for (number, delay) in [(5, 100), (3, 7), (1, 1), (2, 0), (4, 0)] {
+            match case {
+                "entity" => senders.get("a").remind(number, secs(delay)).await.unwrap(),
+                _ => outbox.send(NUMBERS, "k", &number).delay(secs(delay)).await.unwrap(),
+            }
+            sleep(secs(3)).await;
+            if case == "restarted outbox" {
+                outbox = LocalOutbox::open(&cluster.seed, disk.connect()).await.unwrap();
+            }
+        }
+        sleep(secs(105)).await;
+        let host = Member::host(&cluster, 1).await;
+        assert_eq!(Inbox::of(&host.queues.consumer(NUMBERS, "a")).rest().await, [1, 2, 3, 4, 5], "{case}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn short_outage_neither_extends_a_delay_nor_lets_it_pass() {
+    let cluster = Cluster::new().await;
+    let outbox = LocalOutbox::open(&cluster.seed, MemoryStore::new()).await.unwrap();
+    let started = Instant::now();
+    for (number, delay) in [(2, 20), (1, 0)] {
+        outbox.send(NUMBERS, "k", &number).delay(secs(delay)).await.unwrap();
+        sleep(secs(5)).await;
+    }
+    let host = Member::host(&cluster, 1).await;
+    let runs = Runs::default();
+    runs.work(&host.queues.consumer(NUMBERS, "a"), Duration::ZERO);
+    runs.started(2).await;
+    assert_eq!(seconds_of_starts(&runs, started), [(1, 10), (2, 20)]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn outbox_keeps_delayed_messages_beyond_the_limit_and_forwards_the_others() {
+    let (cluster, _host, queues) = start().await;
+    queues.set_max_size(NUMBERS, 16 * 1000).await.unwrap();
+    while queues.send(NUMBERS, "k", &0).delay(secs(3600)).await.is_ok() {}
+    let mut inbox = Inbox::of(&queues.consumer(NUMBERS, "a"));
+    let outbox = LocalOutbox::open(&cluster.seed, MemoryStore::new()).await.unwrap();
+    let started = Instant::now();
+    outbox.send(NUMBERS, "k", &2).delay(secs(10)).await.unwrap();
+    kit::until("the outbox names the limit", || outbox.stats().error.is_some()).await;
+    assert_eq!(outbox.refused(), []);
+    outbox.send(NUMBERS, "k", &1).await.unwrap();
+    assert_eq!(within(millis(100), inbox.next()).await.value, 1);
+    assert_eq!(inbox.next().await.value, 2);
+    assert_eq!(started.elapsed().as_secs(), 10);
+    within(secs(2), outbox.flush()).await.unwrap();
 }
