@@ -186,6 +186,9 @@ impl EntityContext {
     }
 
     /// Like [`send`](Self::send), with a [delay](crate::queue::Sending::delay).
+    ///
+    /// **You cannot reliably withdraw this message.** [`Consumer::cancel`](crate::queue::Consumer::cancel) does not find it
+    /// while it is in the outbox. For a reminder that may become obsolete, use a timer that calls `send`, and clear its time.
     pub fn send_after<T: Message>(&self, delay: Duration, queue: Queue<T>, key: impl fmt::Display, message: &T) {
         let outgoing = Outgoing::encode(&queue, &key, message, delay, self.node.as_ref());
         lock(&self.outgoing).append(outgoing);

@@ -181,6 +181,9 @@ impl<T: Message> Consumer<T> {
     /// Dead letters stay, and other consumers keep their messages. A consumer that does not exist yet has nothing to
     /// cancel, so [`create`](Self::create) it first.
     ///
+    /// **It finds only the messages that the queue has.** A message that is still in an outbox runs, and so does one that a
+    /// running job is just sending. Use the timer of an entity for reminders and recurring work that you need to withdraw.
+    ///
     /// A running handler is dropped when its worker is notified, and later messages of the key wait for that. A worker
     /// of 0.1.3 lets it finish. The queue still remembers the [id](super::Sending::id) of a discarded message, so use a
     /// new id if you send it again.
