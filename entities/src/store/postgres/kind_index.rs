@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 
+use super::connection::Connection;
 use super::connector::Connector;
 use super::{PostgresStore, column, sql, store_error};
 use crate::TARGET;
@@ -16,7 +17,9 @@ use crate::error::StoreError;
 const BUILD_INTERVAL: Duration = Duration::from_secs(300);
 
 /// A build waits for all older snapshots. It cannot run in a transaction, and a pooler would pass the effect of `SET` on.
-const NO_TIMEOUTS: &str = "-c statement_timeout=0 -c lock_timeout=0";
+/// So these settings are options of its connection. A server before version 17 would reject the last one.
+const TIMEOUTS: &str =
+    "SELECT name FROM pg_settings WHERE name IN ('statement_timeout', 'lock_timeout', 'transaction_timeout')";
 
 impl PostgresStore {
     /// Starts to build an index that is missing or invalid, unless another session does so.
@@ -50,11 +53,7 @@ async fn build_and_pause(connector: Arc<Connector>, has_tried: Arc<AtomicBool>) 
 }
 
 async fn build(connector: Arc<Connector>) -> Result<(), StoreError> {
-    let connection = match connector.with_options(NO_TIMEOUTS).plain().await {
-        Ok(connection) => connection,
-        // A pooler may reject the options.
-        Err(_) => connector.plain().await?,
-    };
+    let connection = connect_without_timeouts(&connector).await?;
     let client = &connection.client;
     let ask = |query| async move { column::<bool>(&client.query_typed(query, &[]).await.map_err(store_error)?) };
     // Another host may have started while this one connected.
@@ -66,4 +65,12 @@ async fn build(connector: Arc<Connector>) -> Result<(), StoreError> {
         client.batch_execute(sql::DROP_KIND_INDEX).await.map_err(store_error)?;
     }
     client.batch_execute(sql::KIND_INDEX).await.map_err(store_error)
+}
+
+async fn connect_without_timeouts(connector: &Arc<Connector>) -> Result<Connection, StoreError> {
+    let ordinary = connector.clone().plain().await?;
+    let timeouts = column::<String>(&ordinary.client.query_typed(TIMEOUTS, &[]).await.map_err(store_error)?)?;
+    let options = Vec::from_iter(timeouts.iter().map(|name| format!("-c {name}=0")));
+    // A pooler may reject the options.
+    Ok(connector.with_options(&options.join(" ")).plain().await.unwrap_or(ordinary))
 }

@@ -10,6 +10,7 @@ use super::{connect, server, text, variable, with_ports};
 
 const BUILD: &str = "CREATE INDEX CONCURRENTLY distribute_entities_timers_by_kind ON distribute_entities_timers ((kind || ''), (due + 0), key)";
 const SNAPSHOT: &str = "BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1";
+const NO_TIMEOUT: &str = "SELECT set_config(name, '0', false) FROM pg_settings WHERE name = 'transaction_timeout'";
 const INDEX: &str = "SELECT to_regclass('distribute_entities_timers_by_kind')::oid::text";
 const IS_VALID: &str = "pg_index WHERE indexrelid = to_regclass('distribute_entities_timers_by_kind') AND indisvalid";
 const BUILD_WAITS: &str =
@@ -23,12 +24,19 @@ async fn database(name: &str) -> (String, Client) {
     client.batch_execute(include_str!("../../../postgres.sql")).await.unwrap();
     client.batch_execute("DROP INDEX distribute_entities_timers_by_kind").await.unwrap();
     client.batch_execute(&format!("ALTER ROLE test IN DATABASE {name} SET statement_timeout = '1s'")).await.unwrap();
+    if text(&client, "SELECT current_setting('transaction_timeout', true)").await.is_some() {
+        client
+            .batch_execute(&format!("ALTER ROLE test IN DATABASE {name} SET transaction_timeout = '2s'"))
+            .await
+            .unwrap();
+    }
     (url, client)
 }
 
 /// Returns the session whose snapshot has delayed the build.
 async fn fail_a_build(url: &str) -> Client {
     let reader = connect(url).await;
+    reader.batch_execute(NO_TIMEOUT).await.unwrap();
     reader.batch_execute(SNAPSHOT).await.unwrap();
     connect(url).await.batch_execute(BUILD).await.unwrap_err();
     reader
