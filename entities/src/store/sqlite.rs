@@ -327,6 +327,9 @@ fn store_error(path: &Path, error: &rusqlite::Error) -> StoreError {
     let reason = format!("{}: {error}", path.display());
     match error.sqlite_error_code() {
         Some(ErrorCode::DiskFull) => StoreError::Full(reason),
+        Some(ErrorCode::SystemIoFailure) if room::exceeds_quota(path, error) => {
+            StoreError::Full(format!("{}: disk quota exceeded", path.display()))
+        }
         Some(ErrorCode::ReadOnly | ErrorCode::PermissionDenied) => StoreError::Denied(reason),
         Some(ErrorCode::CannotOpen) => StoreError::InvalidLocation(reason),
         // `Unknown` is the code of a missing table or column, and other errors are values of a wrong type.

@@ -41,7 +41,8 @@ impl Disk {
     /// Lets another file take all free space.
     fn fill(&self) {
         let mut ballast = File::options().append(true).create(true).open(self.path("ballast")).unwrap();
-        assert_eq!(ballast.write_all(&vec![0; 17 << 20]).unwrap_err().kind(), ErrorKind::StorageFull);
+        let error = ballast.write_all(&vec![0; 17 << 20]).unwrap_err();
+        assert!(matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded), "{error}");
     }
 
     fn free(&self, bytes: u64) {

@@ -6,7 +6,7 @@
 
 use std::path::{Path, PathBuf};
 
-use rusqlite::{Connection, TransactionBehavior};
+use rusqlite::{Connection, TransactionBehavior, ffi};
 
 use super::files::{file_error, with_suffix};
 use super::reserve::Reserve;
@@ -87,6 +87,18 @@ pub(super) fn open<T>(path: &Path, attempt: impl Fn() -> Result<T, StoreError>) 
         return attempt();
     }
     opened
+}
+
+/// SQLite reports a quota like any other failed write, so a write to the reserve must show the cause.
+pub(super) fn exceeds_quota(path: &Path, error: &rusqlite::Error) -> bool {
+    if error.sqlite_error().is_none_or(|error| i32::from(error.extended_code) != ffi::SQLITE_IOERR_WRITE) {
+        return false;
+    }
+    let Ok(reserve) = reserve_of(path) else { return false };
+    let size = reserve.size();
+    let grown = reserve.grow_to(size + MARGIN_SIZE);
+    reserve.shrink_to(size);
+    grown.is_err_and(|error| error.kind() == std::io::ErrorKind::QuotaExceeded)
 }
 
 fn is_full<T>(result: &Result<T, StoreError>) -> bool {
