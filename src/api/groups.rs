@@ -106,13 +106,17 @@ impl Groups {
         if !mailbox.is_of(&self.shared) {
             return Err(RegistryError::NotLocal(mailbox.id()));
         }
+        self.join_as(group.name(), mailbox.id().serial(), &schema::<M>().tag)
+    }
+
+    /// Adds the open mailbox of this node that has a serial.
+    pub(crate) fn join_as(&self, group: &str, serial: u64, tag: &str) -> Result<(), RegistryError> {
         if self.has_left() {
             return Err(RegistryError::Shutdown);
         }
-        let joined =
-            self.shared.groups.join(&self.scope, group.name(), mailbox.id().serial(), &schema::<M>().tag, |change| {
-                self.shared.command(DirectoryCommand::Input(change));
-            });
+        let joined = self.shared.groups.join(&self.scope, group, serial, tag, |change| {
+            self.shared.command(DirectoryCommand::Input(change));
+        });
         joined.map_err(|reason| match reason {
             NotJoined::Full => RegistryError::LimitReached { max: self.shared.config.registry.max_group_memberships },
             NotJoined::Closed => RegistryError::Shutdown,

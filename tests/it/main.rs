@@ -65,6 +65,7 @@ mod retries;
 mod rolling;
 mod runtime;
 mod send_all;
+mod service_groups;
 mod services;
 mod sessions;
 mod shapes;

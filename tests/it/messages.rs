@@ -327,7 +327,13 @@ async fn undecodable_message_is_skipped_and_counted_once() {
     let a = node("a", &cookie).await;
     let (sender, mut reports) = mpsc::unbounded_channel();
     let hook = move |message: &UndecodableMessage| sender.send(message.clone()).unwrap();
-    let b = Node::builder("b@127.0.0.1:0").cookie(cookie).on_undecodable(hook).start().await.unwrap();
+    let b = Node::builder("b@127.0.0.1:0")
+        .cookie(cookie)
+        .on_undecodable(hook)
+        .on_undecodable(|_| ())
+        .start()
+        .await
+        .unwrap();
     let mut events = Sessions::of(&a);
     let mut inbox = b.mailbox::<Note>();
     let remote = inbox.address().bind(&a);

@@ -71,6 +71,8 @@ impl Srv {
     /// let consul = distribute::discovery::Srv::new("shop.service.consul")?.name_server(([127, 0, 0, 1], 8600).into());
     /// # Ok::<_, distribute::Error>(())
     /// ```
+    ///
+    /// A second call replaces the server.
     #[must_use]
     pub fn name_server(mut self, address: SocketAddr) -> Self {
         self.name_server = Some(address);

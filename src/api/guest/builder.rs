@@ -133,6 +133,8 @@ impl GateBuilder {
     ///     Ok(builder.revocation_file("revoked.txt").closed().start().await?)
     /// }
     /// ```
+    ///
+    /// A gate has one such file, so a second call replaces it.
     pub fn revocation_file(mut self, path: impl Into<PathBuf>) -> Self {
         self.revocation_file = Some(path.into());
         self

@@ -168,8 +168,13 @@ impl NodeBuilder {
 
     /// Accepts and dials only the nodes on a list. By default, all nodes with valid credentials are allowed. The list
     /// can be changed while the node runs, with [`Trust::set_allow_list`](crate::trust::Trust::set_allow_list).
+    ///
+    /// A second call replaces the list and logs a warning, so put all nodes on one list.
     pub fn allow(mut self, allowed: AllowList) -> Self {
-        self.allow_list = Some(allowed);
+        // Joining the lists would admit nodes that a program means to exclude.
+        if self.allow_list.replace(allowed).is_some() {
+            tracing::warn!(target: "distribute::node", "second allow list replaces the first one");
+        }
         self
     }
 
@@ -566,12 +571,19 @@ impl NodeBuilder {
         self.client().outbound_only()
     }
 
-    /// Sets a function that is called for each undecodable message: a message with another type, an unreadable version
+    /// Adds a function that is called for each undecodable message: a message with another type, an unreadable version
     /// or malformed content. Such messages are also skipped and counted.
     ///
     /// The function is called in the task that reads the mailbox, and must not block.
     pub fn on_undecodable(mut self, hook: impl Fn(&UndecodableMessage) + Send + Sync + 'static) -> Self {
-        self.on_undecodable = Some(UndecodableHook(Arc::new(hook)));
+        let earlier = self.on_undecodable.take();
+        let both = move |message: &UndecodableMessage| {
+            if let Some(UndecodableHook(earlier)) = &earlier {
+                earlier(message);
+            }
+            hook(message);
+        };
+        self.on_undecodable = Some(UndecodableHook(Arc::new(both)));
         self
     }
 

@@ -4,6 +4,7 @@ pub(super) mod context;
 pub(crate) mod handler;
 pub(super) mod request_stream;
 pub(crate) mod service;
+pub(crate) mod service_handle;
 mod stream_handler;
 pub(super) mod stream_sender;
 mod streamed_call;

@@ -9,6 +9,7 @@ use tracing::field::Empty;
 use tracing::{Instrument, Span};
 
 use super::context::EndGuard;
+use super::service_handle::ServiceHandle;
 use crate::api::message::coder::Coder;
 use crate::api::message::reading::{Refusal, Rules, Slot, Unread, check_response, read};
 use crate::api::message::types::Message;
@@ -24,48 +25,12 @@ use crate::session::handlers::CallState;
 use crate::session::schemas::TypeInfo;
 use crate::shared::current::CallScope;
 use crate::shared::method_stats::Verdict;
-use crate::shared::methods::{HandlerFuture, HandlerRequest, MethodHandler, Responder, Work, catch_panic, supervise};
+use crate::shared::methods::{HandlerFuture, HandlerRequest, MethodHandler, Responder, catch_panic, supervise};
 use crate::shared::{Shared, with_decoding_node};
 #[cfg(feature = "opentelemetry")]
 use crate::trace::otel;
 use crate::util::handoff;
 use crate::wire::{CallSchema, CallStatus, Cause, Explanation};
-
-/// Handle to a served method or service. Dropping it does not stop the service; use [`ServiceHandle::stop`].
-#[derive(Debug)]
-pub struct ServiceHandle {
-    shared: Arc<Shared>,
-    /// Names of the methods, and numbers of their handlers.
-    methods: Vec<(String, u64)>,
-    /// Mailbox that has the name and the group membership of the service.
-    mailbox: Option<u64>,
-}
-
-impl ServiceHandle {
-    /// Combines the handles of the methods of a service.
-    pub(super) fn combine(shared: &Arc<Shared>, methods: Vec<Self>, mailbox: Option<u64>) -> Self {
-        let methods = methods.into_iter().flat_map(|method| method.methods).collect();
-        Self { shared: shared.clone(), methods, mailbox }
-    }
-
-    /// Stops serving, and gives up the name and the group of the service. Running handlers continue.
-    pub fn stop(self) {
-        if let Some(mailbox) = self.mailbox {
-            self.shared.shut_mailbox(mailbox);
-        }
-        for (name, id) in &self.methods {
-            self.shared.methods.remove(name, *id);
-        }
-    }
-}
-
-/// Serves the methods of a host, publisher or store until the node is drained, because running work may need them.
-#[doc(hidden)]
-pub fn serve_until_drained(handle: &ServiceHandle) {
-    for (name, _) in &handle.methods {
-        handle.shared.methods.set_work(name, Work::Library);
-    }
-}
 
 impl Node {
     /// Serves a method until [`ServiceHandle::stop`] is called or the node shuts down.
@@ -168,7 +133,7 @@ pub(super) fn register(
 ) -> Result<ServiceHandle, RegistryError> {
     let name = name.to_owned();
     match shared.methods.serve(&name, types, handler) {
-        Some(id) => Ok(ServiceHandle { shared: shared.clone(), methods: vec![(name, id)], mailbox: None }),
+        Some(id) => Ok(ServiceHandle::new(shared, vec![(name, id)])),
         None => Err(RegistryError::MethodTaken(name)),
     }
 }

@@ -20,7 +20,6 @@ use crate::names::{Group, Name};
 use crate::session::schemas::TypeInfo;
 use crate::shared::Shared;
 use crate::shared::methods::MethodHandler;
-use crate::util::tasks::spawn_boxed;
 
 /// A service for [`Node::serve`]. Implemented by the servers that [`service`](crate::service) generates.
 pub trait Service: Send + Sync + Sized + 'static {
@@ -170,7 +169,7 @@ impl Node {
             add_methods: Box::new(|methods| service.add_methods(methods)),
             middleware: None,
             name: None,
-            group: None,
+            groups: Vec::new(),
         }
     }
 }
@@ -190,54 +189,50 @@ pub struct Serve {
     add_methods: Box<dyn FnOnce(&mut Methods<'_>) + Send>,
     pub(super) middleware: Option<Middleware>,
     name: Option<Name<()>>,
-    group: Option<Group<()>>,
+    groups: Vec<Group<()>>,
 }
 
 impl Serve {
-    /// Registers the service under a name, so that it can be called by this name.
+    /// Registers the service under a name, so that it can be called by this name. A second call replaces the name.
     pub fn named(mut self, name: Name<()>) -> Self {
         self.name = Some(name);
         self
     }
 
-    /// Adds the service to a group, so that calls to the group are balanced over its members.
+    /// Adds the service to a group, so that calls to the group are balanced over its members. Each call adds
+    /// another group. [`ServiceHandle`] can change them later.
     ///
     /// The node need not be ready for this. Serve before you await [`Node::ready`], so that callers learn of this server as
     /// early as possible.
     pub fn in_group(mut self, group: Group<()>) -> Self {
-        self.group = Some(group);
+        self.groups.push(group);
         self
     }
 
     async fn run(self) -> Result<ServiceHandle, RegistryError> {
-        let Self { node, add_methods, middleware, name, group } = self;
+        let Self { node, add_methods, middleware, name, groups } = self;
         let mut methods = Methods { shared: node.shared(), middleware, served: Served::default(), error: None };
         add_methods(&mut methods);
         let Methods { mut served, error, .. } = methods;
         if let Some(error) = error {
             return Err(error);
         }
-        let mut address = None;
-        if name.is_some() || group.is_some() {
-            // This mailbox represents the service in the registry, and receives no messages.
-            let mut mailbox = node.mailbox::<()>();
+        let mailbox = (name.is_some() || !groups.is_empty()).then(|| node.mailbox::<()>());
+        if let Some(mailbox) = &mailbox {
             if let Some(name) = name {
-                node.registry().register(name, &mailbox).await?;
+                node.registry().register(name, mailbox).await?;
             }
-            if let Some(group) = group {
-                node.groups().join(group, &mailbox)?;
+            for group in groups {
+                node.groups().join(group, mailbox)?;
             }
-            address = Some(mailbox.id().serial());
-            let shared = node.shared().clone();
-            shared.in_runtime(|| spawn_boxed(async move { while mailbox.recv().await.is_some() {} }));
         }
-        Ok(ServiceHandle::combine(node.shared(), std::mem::take(&mut served.0), address))
+        Ok(ServiceHandle::combine(node.shared(), std::mem::take(&mut served.0), mailbox))
     }
 }
 
 impl fmt::Debug for Serve {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Serve").field("name", &self.name).field("group", &self.group).finish_non_exhaustive()
+        f.debug_struct("Serve").field("name", &self.name).field("groups", &self.groups).finish_non_exhaustive()
     }
 }
 
