@@ -239,7 +239,7 @@ impl Groups {
         method: Option<(MethodKey, Kind)>,
         excluded: &[MailboxId],
     ) -> Option<(MailboxId, usize)> {
-        let view = self.shared.callees_in(&self.scope, group)?;
+        let view = self.callees(group)?;
         let now = crate::util::clock::now();
         let mut rng = self.shared.choices.fork();
         let local = self.shared.groups.in_own_zone(&view);
@@ -275,6 +275,10 @@ impl Groups {
         let session = self.shared.session(node.name()).filter(|session| session.peer == *node);
         let connection = session.and_then(|session| session.connection());
         connection.map_or(Distance::Unknown, |connection| Distance::Rtt(connection.transport().path().rtt))
+    }
+
+    pub(crate) fn callees(&self, group: &str) -> Option<Arc<GroupSnapshot>> {
+        self.shared.callees_in(&self.scope, group)
     }
 
     fn view(&self, group: &str) -> Option<Arc<GroupSnapshot>> {

@@ -35,15 +35,34 @@ pub(crate) fn is_among_first<'a>(
     nodes.into_iter().filter(|other| (weight(other, key), *other) < weighed).take(count).count() < count
 }
 
-/// FNV-1a (Fowler, Noll, Vo) with the finalizer of SplitMix64, because the last bytes have too little influence on
-/// FNV-1a alone.
 pub(crate) fn weight(node: &NodeId, key: &str) -> u64 {
-    let mut hash = 0xcbf2_9ce4_8422_2325_u64;
-    let bytes = key.bytes().chain([0xff]).chain(node.name().as_str().bytes());
-    for byte in bytes.chain(node.born().to_be_bytes()) {
-        hash = (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3);
+    Key::new(key).with_node(node).with(&node.born().to_be_bytes()).weight()
+}
+
+/// The state of FNV-1a (Fowler, Noll, Vo) after a key. All releases must compute the same weights.
+#[expect(unnameable_types, reason = "a sealed trait uses it")]
+#[derive(Clone, Copy, Debug)]
+pub struct Key(u64);
+
+impl Key {
+    pub(crate) fn new(key: &str) -> Self {
+        Self(0xcbf2_9ce4_8422_2325).with(key.as_bytes()).with(&[0xff])
     }
-    hash = (hash ^ (hash >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    hash = (hash ^ (hash >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    hash ^ (hash >> 31)
+
+    /// Leaves the generation out.
+    pub(crate) fn with_node(self, node: &NodeId) -> Self {
+        self.with(node.name().as_str().as_bytes())
+    }
+
+    pub(crate) fn with(self, bytes: &[u8]) -> Self {
+        Self(bytes.iter().fold(self.0, |hash, byte| (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3)))
+    }
+
+    /// Applies the finalizer of SplitMix64, because the last bytes have too little influence on FNV-1a alone.
+    pub(crate) fn weight(self) -> u64 {
+        let Self(mut hash) = self;
+        hash = (hash ^ (hash >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+        hash = (hash ^ (hash >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+        hash ^ (hash >> 31)
+    }
 }

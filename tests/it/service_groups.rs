@@ -1,8 +1,10 @@
 //! Services that change their groups, and calls that select their servers.
 
+use std::collections::BTreeSet;
+
 use distribute::error::RegistryError;
 use distribute::rpc::{ServiceHandle, StreamSender};
-use distribute::{Group, Node, NodeName};
+use distribute::{Group, Node, NodeName, ReplyTo};
 use kit::{World, until};
 
 const SMALL: Group<()> = Group::new("small");
@@ -51,4 +53,96 @@ async fn running_service_changes_its_groups() {
     ModelClient::new(&node, SMALL).server().await.unwrap();
     without_groups.stop();
     until("both have left", || counts() == [0, 0]).await;
+}
+
+async fn servers_of_keys(caller: &Node) -> Vec<NodeName> {
+    let model = ModelClient::new(caller, SMALL);
+    futures_util::future::try_join_all((0..30).map(|key| model.server().key(key).into_future())).await.unwrap()
+}
+
+#[tokio::test(start_paused = true)]
+async fn callers_in_all_zones_agree_on_the_server_of_a_key_and_on_the_next_one() {
+    let world = World::new(1);
+    let nodes = kit::start_cluster((1..=3).map(|host| world.builder("n", host).zone(format!("zone-{host}")))).await;
+    let mut services = Vec::new();
+    for node in &nodes {
+        services.push(serve(node).await);
+    }
+    until("all know the servers", || nodes.iter().all(|node| node.groups().count(SMALL) == 3)).await;
+    let before = servers_of_keys(&nodes[0]).await;
+    assert_eq!(BTreeSet::from_iter(&before).len(), 3);
+    assert_eq!(servers_of_keys(&nodes[1]).await, before);
+    for (key, server) in before.iter().enumerate().take(5) {
+        let mut tokens = ModelClient::new(&nodes[2], SMALL).tokens().key(key).await.unwrap();
+        assert_eq!(tokens.next().await.unwrap().as_ref(), Ok(server));
+    }
+
+    // The first caller fails over, because it has not seen the change.
+    services.pop().unwrap().stop();
+    let after = servers_of_keys(&nodes[0]).await;
+    assert!(before.iter().zip(&after).all(|(before, after)| (before == after) != (before == nodes[2].name())));
+    until("the server has left", || nodes[1].groups().count(SMALL) == 2).await;
+    assert_eq!(servers_of_keys(&nodes[1]).await, after);
+}
+
+#[tokio::test(start_paused = true)]
+async fn key_selects_one_mailbox_and_passes_the_pool_of_a_dead_node() {
+    const POOL: Group<ReplyTo<(usize, u8)>> = Group::new("pool");
+    let world = World::new(1);
+    let nodes = world.cluster(2).await;
+    for (at, node) in nodes.iter().enumerate() {
+        for index in 0..30 {
+            let mut mailbox = node.mailbox();
+            node.groups().join(POOL, &mailbox).unwrap();
+            tokio::spawn(async move {
+                while let Some(to) = mailbox.recv().await {
+                    let _ = to.reply((at, index)).await;
+                }
+            });
+        }
+    }
+    until("all know the pool", || nodes.iter().all(|node| node.groups().count(POOL) == 60)).await;
+    let members = async |caller: &Node| {
+        let calls = (0..20).map(|key| caller.groups().call(POOL, |to| to).key(key).idempotent().into_future());
+        futures_util::future::try_join_all(calls).await.unwrap()
+    };
+    let before = members(&nodes[0]).await;
+    assert!(BTreeSet::from_iter(&before).len() > 10);
+    assert_eq!(members(&nodes[1]).await, before);
+    world.network.kill(kit::ip(2));
+    let after = kit::within(kit::secs(1), members(&nodes[0])).await;
+    assert!(before.iter().zip(after).all(|(before, after)| *before == after || before.0 == 1));
+}
+
+#[tokio::test(start_paused = true)]
+#[cfg(feature = "slow")]
+async fn rolling_restart_fails_no_call_with_a_key_and_returns_all_keys() {
+    let world = World::new(1);
+    let mut servers = kit::start_cluster((1..=4).map(|host| world.builder("n", host))).await;
+    let caller = servers.remove(0);
+    for server in &servers {
+        serve(server).await;
+    }
+    let complete = || until("the caller knows the servers", || caller.groups().count(SMALL) == 3);
+    complete().await;
+    let before = servers_of_keys(&caller).await;
+    let restarts = async {
+        for (host, server) in (2..).zip(&mut servers) {
+            server.shutdown().await;
+            *server = world.builder("n", host).join(caller.name()).start().await.unwrap();
+            serve(server).await;
+            complete().await;
+        }
+    };
+    let load = async {
+        loop {
+            servers_of_keys(&caller).await;
+        }
+    };
+    tokio::select! {
+        biased;
+        () = restarts => {}
+        () = load => {}
+    }
+    assert_eq!(servers_of_keys(&caller).await, before);
 }

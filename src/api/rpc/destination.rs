@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use crate::id::{NodeId, NodeName};
 use crate::names::{Group, Name};
+use crate::proto::rendezvous::Key;
 
 /// Destination of calls. References are accepted too.
 ///
@@ -45,6 +46,16 @@ use crate::names::{Group, Name};
 ///
 /// If the response is lost, the member may have executed the call. The call then fails with the effect
 /// [`Unknown`](crate::Effect::Unknown), unless it is [`idempotent`](crate::rpc::Call::idempotent).
+///
+/// ## Keys
+/// A call with a [key](crate::rpc::Call::key) ignores loads and zones. Each key orders the nodes of the group by a hash of
+/// the key and their names, which is the same in all releases. In a group of mailboxes or actors, it then orders the
+/// members of each node. So each node gets an equal share of the keys, however many members it has. When one of n nodes joins
+/// or leaves, about one key in n moves, and a node that restarts with its name gets its keys back.
+///
+/// The call goes to the first member in that order, and fails over to the next one. It skips members that are suspected,
+/// have a stalled path, or keep failing. Callers can disagree about that, so two members may serve a key at the same time.
+/// The time for the choice grows with the size of the group. Only the caller needs version 0.1.5.
 ///
 /// ## Zones
 /// A caller with a [zone](crate::node::NodeBuilder::zone) sends its calls, casts and streams to the members in that
@@ -90,18 +101,26 @@ pub enum Route {
     Owner(Arc<str>),
     /// A node with a member in this group.
     Group(Arc<str>),
+    /// The node of this group that is first for a key.
+    Keyed(Arc<str>, Key),
 }
 
 impl Route {
     pub(super) fn is_group(&self) -> bool {
-        matches!(self, Self::Group(_))
+        matches!(self, Self::Group(_) | Self::Keyed(..))
+    }
+
+    pub(super) fn set_key(&mut self, key: &str) {
+        if let Self::Group(group) | Self::Keyed(group, _) = self {
+            *self = Self::Keyed(group.clone(), Key::new(key));
+        }
     }
 
     /// Returns the name of the node, the owner or the group.
     pub(super) fn name(&self) -> &str {
         match self {
             Self::Node(target) => target.name().as_str(),
-            Self::Owner(name) | Self::Group(name) => name,
+            Self::Owner(name) | Self::Group(name) | Self::Keyed(name, _) => name,
         }
     }
 }

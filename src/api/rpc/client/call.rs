@@ -73,6 +73,16 @@ impl<Q, R> Call<Q, R> {
         self
     }
 
+    /// Selects the member of a group by a key, such as the id of a conversation. All callers that see the same members
+    /// select the same one for the same text. Calls to a node or a name ignore the key.
+    ///
+    /// This is a [preference](crate::rpc::Destination#keys): if that member cannot take the call, another one gets it.
+    #[doc(alias = "sticky")]
+    pub fn key(mut self, key: impl fmt::Display) -> Self {
+        self.raw.to.set_key(&key.to_string());
+        self
+    }
+
     /// Declares that this call may run more than once, also at the same time. The default is that of the
     /// [`Method`](crate::Method::idempotent). Other calls never run twice.
     ///

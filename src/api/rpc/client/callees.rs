@@ -8,8 +8,10 @@ use tokio::time::Instant;
 use crate::api::groups::Groups;
 use crate::api::rpc::destination::Route;
 use crate::id::{MailboxId, NodeId};
+use crate::proto::balance::keyed::Place;
 use crate::proto::balance::zone::ByZone;
-use crate::proto::balance::{Balancer, Kind, MethodKey};
+use crate::proto::balance::{Balancer, Kind, MethodKey, Standing};
+use crate::proto::rendezvous::Key;
 use crate::shared::Shared;
 
 /// Nodes or mailboxes of which one gets a call.
@@ -64,6 +66,14 @@ impl Callees for Route {
                     table.with_callee(name, shared.is_finishing_work(), |named| named.mailbox_id.node().clone())?;
                 (!tried.contains(&owner)).then_some((owner, 1))
             }
+            Self::Keyed(group, key) => {
+                let group = shared.callees_in("", group)?;
+                let now = now.into_std();
+                let nodes = group.nodes.iter().filter(|(node, _)| !tried.contains(node));
+                let places = nodes.map(|(node, _)| (Place::new(*key, node, None), node));
+                let selected = balancer.select_first(places, |node| shared.standing(node, now), method, now);
+                Some((selected?.clone(), group.nodes.len()))
+            }
             Self::Group(group) => {
                 let group = shared.callees_in("", group)?;
                 let now = now.into_std();
@@ -88,6 +98,7 @@ pub(super) struct Members<'a> {
     pub(super) groups: &'a Groups,
     pub(super) group: &'a str,
     pub(super) tag: &'a str,
+    pub(super) key: Option<Key>,
 }
 
 impl Callees for Members<'_> {
@@ -107,12 +118,23 @@ impl Callees for Members<'_> {
 
     fn select(
         &self,
-        _shared: &Shared,
+        shared: &Shared,
         balancer: &Balancer<MailboxId>,
         method: (MethodKey, Kind),
         tried: &[MailboxId],
-        _now: Instant,
+        now: Instant,
     ) -> Option<(MailboxId, usize)> {
-        self.groups.least_loaded(self.group, self.tag, balancer, Some(method), tried)
+        let Some(key) = self.key else {
+            return self.groups.least_loaded(self.group, self.tag, balancer, Some(method), tried);
+        };
+        let group = self.groups.callees(self.group)?;
+        let now = now.into_std();
+        let members = group.members.iter().filter(|member| *member.tag == *self.tag).map(|member| &member.mailbox_id);
+        // The members of a node follow each other, and each would wait for the same dial.
+        let is_unreached = |node| tried.iter().any(|other| other.node() == node) && !shared.is_reached(node, false);
+        let members = members.filter(|member| !tried.contains(member) && !is_unreached(member.node()));
+        let places = members.map(|member| (Place::new(key, member.node(), Some(member.serial())), member));
+        let standing = |member: &MailboxId| Standing { load: 0, streams: 0, ..shared.standing(member.node(), now) };
+        Some((balancer.select_first(places, standing, method, now)?.clone(), group.members.len()))
     }
 }

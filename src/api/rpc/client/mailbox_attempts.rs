@@ -24,6 +24,7 @@ use crate::api::message::reply_guard::ReplyGuard;
 use crate::error::{CallError, SendError};
 use crate::id::MailboxId;
 use crate::proto::balance::{Kind, MethodKey};
+use crate::proto::rendezvous::Key;
 use crate::session::mailbox_calls::{LocalFailure, OutgoingCall, ReceivedCall};
 use crate::shared::Shared;
 use crate::shared::method_stats::Verdict;
@@ -34,7 +35,7 @@ use crate::wire::{AttemptId, ReplyFailure};
 /// Mailboxes of which one gets a message.
 pub(super) enum Recipient<'a> {
     Mailbox(MailboxId),
-    Group { groups: &'a Groups, group: &'a str, method: MethodKey },
+    Group { groups: &'a Groups, group: &'a str, method: MethodKey, key: Option<Key> },
 }
 
 /// A call to a mailbox.
@@ -92,8 +93,8 @@ impl MailboxAttempts {
                 let result = self.exchange(to, message, started, deadline, decoder).await;
                 tally.end(result.map(drop).map_err(Failure::into_error))
             }),
-            Recipient::Group { groups, group, method } => Box::pin(async move {
-                let members = Members { groups, group, tag: &message.kind().schema.tag };
+            Recipient::Group { groups, group, method, key } => Box::pin(async move {
+                let members = Members { groups, group, tag: &message.kind().schema.tag, key };
                 let plan = Plan { method, kind: Kind::Unary, is_idempotent, timeout, deadline };
                 let message = &Mutex::new(message);
                 let attempt = |member, send_by| async move {
@@ -296,8 +297,8 @@ pub(super) fn cast<'a>(
     let via = |to: &MailboxId| if shared.is_own(to.node()) { Via::Local(None) } else { Via::Remote(None) };
     match *to {
         Recipient::Mailbox(ref to) => Box::pin(send(shared, to, message, via(to), deadline, timeout)),
-        Recipient::Group { groups, group, method } => Box::pin(async move {
-            let members = Members { groups, group, tag: &message.kind().schema.tag };
+        Recipient::Group { groups, group, method, key } => Box::pin(async move {
+            let members = Members { groups, group, tag: &message.kind().schema.tag, key };
             let plan = Plan { method, kind: Kind::Cast, is_idempotent: false, timeout, deadline };
             let message = &Mutex::new(message);
             let attempt = |member, send_by| async move {

@@ -27,6 +27,7 @@ use crate::config::LONGEST;
 use crate::error::{CallError, SendError};
 use crate::names::{Group, Name};
 use crate::proto::balance::MethodKey;
+use crate::proto::rendezvous::Key;
 use crate::shared::Shared;
 
 impl<M: Message> Address<M> {
@@ -87,6 +88,7 @@ pub struct MailboxCall<M: Message, R> {
     coder: Coder<R>,
     timeout: Duration,
     is_idempotent: bool,
+    key: Option<Key>,
 }
 
 /// Mailbox that a call goes to.
@@ -109,12 +111,15 @@ impl<M: Message> MailboxTarget<M> {
     }
 
     /// Returns the recipient, with its address unless it is a group.
-    fn resolve(&self, method: TypeId) -> Result<(Recipient<'_>, Option<Address<M>>), SendError> {
+    fn resolve(&self, method: TypeId, key: Option<Key>) -> Result<(Recipient<'_>, Option<Address<M>>), SendError> {
         let address = match self {
             Self::Address(address) => address.share(),
             Self::Name(registry, name) => registry.find_for_send(name.name())?,
             Self::Group(groups, group) => {
-                return Ok((Recipient::Group { groups, group: group.name(), method: MethodKey::of(&method) }, None));
+                return Ok((
+                    Recipient::Group { groups, group: group.name(), method: MethodKey::of(&method), key },
+                    None,
+                ));
             }
         };
         Ok((Recipient::Mailbox(address.id().clone()), Some(address)))
@@ -154,7 +159,21 @@ impl<M: Message, R> MailboxCall<M, R> {
     where
         F: FnOnce(ReplyTo<R>) -> M + Send + 'static,
     {
-        Self { to, message: Box::new(message), method: TypeId::of::<F>(), coder, timeout, is_idempotent: false }
+        Self {
+            to,
+            message: Box::new(message),
+            method: TypeId::of::<F>(),
+            coder,
+            timeout,
+            is_idempotent: false,
+            key: None,
+        }
+    }
+
+    /// Selects the member of a group by a key: see [`Call::key`](crate::rpc::Call::key).
+    pub fn key(mut self, key: impl fmt::Display) -> Self {
+        self.key = Some(Key::new(&key.to_string()));
+        self
     }
 
     /// Declares that several members of a group may receive the message: see
@@ -185,10 +204,10 @@ impl<M: Message, R: Send + 'static> MailboxCall<M, R> {
     /// # Cancel safety
     /// If the future is dropped, the message was either not sent or already accepted.
     pub async fn cast(self) -> Result<(), SendError> {
-        let Self { to, message, method, timeout, .. } = self;
+        let Self { to, message, method, timeout, key, .. } = self;
         let sending = async {
             let shared = to.shared()?;
-            let (recipient, address) = to.resolve(method)?;
+            let (recipient, address) = to.resolve(method, key)?;
             let mut letter = TypedLetter::new(message(ReplyTo::discard(shared)), address);
             cast(shared, &recipient, &mut letter, timeout).await
         };
@@ -201,10 +220,10 @@ impl<M: Message, R: Send + 'static> MailboxCall<M, R> {
     }
 
     async fn run(self) -> Result<R, CallError> {
-        let Self { to, message, method, coder, timeout, is_idempotent } = self;
+        let Self { to, message, method, coder, timeout, is_idempotent, key } = self;
         let started = StartedCall { is_idempotent, ..StartedCall::new(timeout, None) };
         let shared = to.shared()?;
-        let (recipient, address) = match to.resolve(method) {
+        let (recipient, address) = match to.resolve(method, key) {
             Ok(resolved) => resolved,
             Err(error) => {
                 return CallTally::start(&**shared)

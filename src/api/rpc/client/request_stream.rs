@@ -101,6 +101,11 @@ macro_rules! builder {
                 Self { call: self.call.trace(trace), ..self }
             }
 
+            /// Selects the member of a group by a key: see [`Call::key`](crate::rpc::Call::key).
+            pub fn key(self, key: impl fmt::Display) -> Self {
+                Self { call: self.call.key(key), ..self }
+            }
+
             /// Declares that the handler may start more than once: see
             /// [`Call::idempotent`](crate::rpc::Call::idempotent). Only one handler receives the streamed requests.
             pub fn idempotent(self) -> Self {

@@ -84,6 +84,12 @@ impl<Q, R> StreamingCall<Q, R> {
         self
     }
 
+    /// Selects the member of a group by a key: see [`Call::key`](crate::rpc::Call::key).
+    pub fn key(mut self, key: impl fmt::Display) -> Self {
+        self.to.set_key(&key.to_string());
+        self
+    }
+
     /// Declares that the handler may run more than once: see [`Call::idempotent`](crate::rpc::Call::idempotent). A call
     /// to a group is repeated only until its first response, and not because that response takes long.
     pub fn idempotent(mut self) -> Self {
