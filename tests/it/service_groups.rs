@@ -146,3 +146,19 @@ async fn rolling_restart_fails_no_call_with_a_key_and_returns_all_keys() {
     }
     assert_eq!(servers_of_keys(&caller).await, before);
 }
+
+#[tokio::test(start_paused = true)]
+async fn gather_returns_the_result_of_each_server() {
+    let world = World::new(1);
+    let nodes = world.cluster(3).await;
+    let model = ModelClient::new(&nodes[0], BIG);
+    assert_eq!(model.server().gather().await, []);
+    for node in &nodes {
+        serve(node).await;
+    }
+    until("the caller knows the servers", || nodes[0].groups().count(BIG) == 3).await;
+    world.network.kill(kit::ip(3));
+    let results = tokio::spawn(model.server().timeout(kit::millis(100)).gather()).await.unwrap();
+    assert!(results.iter().map(|(node, _)| node).eq(nodes.iter().map(Node::name)));
+    assert_eq!(Vec::from_iter(results.iter().map(|(node, result)| result.as_ref() == Ok(node))), [true, true, false]);
+}

@@ -5,6 +5,8 @@ use std::future::{Future, IntoFuture};
 use std::pin::Pin;
 use std::time::Duration;
 
+use tokio::task::coop::cooperative;
+
 use super::outcome::Response;
 use super::unary::RawCall;
 use crate::api::retry::Retry;
@@ -12,6 +14,7 @@ use crate::api::rpc::CallParts;
 use crate::api::rpc::destination::Route;
 use crate::api::rpc::method::Coders;
 use crate::error::{CallError, CodecError, SendError};
+use crate::id::NodeName;
 use crate::session::calls::EncodedValue;
 use crate::trace::TraceContext;
 use crate::wire::ExpectedResponse;
@@ -150,6 +153,23 @@ impl<Q: Send + 'static, R: Send + 'static> IntoFuture for Call<Q, R> {
 }
 
 impl<Q: Send + 'static, R: Send + 'static> Call<Q, R> {
+    /// Calls all nodes of the group at once, like a [`Multicall`](crate::rpc::Multicall). Returns the result of each node, in
+    /// the order of their names. The list is empty if this node knows no member, and a guest knows none.
+    ///
+    /// No call fails over, and a [`retry`](Self::retry) repeats the call to the same node. If the destination is a node or a
+    /// name, the list has only that node or the owner.
+    ///
+    /// # Cancel safety
+    /// If the future is dropped, all calls without a response are cancelled.
+    #[doc(alias = "broadcast")]
+    pub async fn gather(self) -> Vec<(NodeName, Result<R, CallError>)> {
+        let Self { raw, coders, request } = self;
+        let callees = raw.all_callees();
+        let targets = callees.iter().cloned().map(Route::Node).collect();
+        let results = cooperative(raw.call_each(targets, encode_request(&coders, request, false), coders.1)).await;
+        callees.iter().map(|callee| callee.name().clone()).zip(results).collect()
+    }
+
     /// Sends the request without waiting for a response. Returns when the request is accepted.
     ///
     /// The request is delivered at most once, and may be lost if the session ends. The caller is not notified of

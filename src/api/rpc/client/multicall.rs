@@ -11,11 +11,12 @@ use tokio::task::coop::cooperative;
 use super::call::encode_request;
 use super::outcome::Response;
 use super::span::ClientSpan;
-use super::unary::RawCall;
+use super::unary::{Encoded, RawCall};
+use crate::api::message::coder::Coder;
 use crate::api::message::types::Message;
 use crate::api::partial_timeout::collect_timeout;
 use crate::api::rpc::CallParts;
-use crate::api::rpc::destination::Route;
+use crate::api::rpc::destination::{Route, Target};
 use crate::error::CallError;
 use crate::trace::TraceContext;
 
@@ -91,26 +92,52 @@ impl<Q: Message, R: Message> IntoFuture for Multicall<Q, R> {
 
 impl<Q: Message, R: Message> Multicall<Q, R> {
     async fn run(self) -> Vec<Result<R, CallError>> {
-        let Self { parts: CallParts { shared, method, coders, request, mut options }, targets } = self;
+        let Self { parts: CallParts { shared, method, coders, request, options }, targets } = self;
+        let Some(to) = targets.first().cloned() else { return Vec::new() };
+        let call = RawCall { shared, to, method: method.into_label(), options, retry: None };
+        call.call_each(targets, encode_request(&coders, request, false), coders.1).await
+    }
+}
+
+impl RawCall {
+    /// Returns the nodes among which this call would select, in the order of their names.
+    pub(super) fn all_callees(&self) -> Vec<Target> {
+        match &self.to {
+            Route::Node(target) => vec![target.clone()],
+            Route::Owner(name) => {
+                Vec::from_iter(self.shared.owner_of("", name).map(|it| Target::Id(it.node().clone())))
+            }
+            Route::Group(group) | Route::Keyed(group, _) => {
+                let Some(group) = self.shared.callees_in("", group) else { return Vec::new() };
+                group.nodes.iter().map(|(node, _)| Target::Id(node.clone())).collect()
+            }
+        }
+    }
+
+    /// Makes this call to each of the targets, instead of its own destination.
+    pub(super) async fn call_each<R: Send + 'static>(
+        self,
+        targets: Vec<Route>,
+        request: Encoded,
+        coder: Coder<R>,
+    ) -> Vec<Result<R, CallError>> {
+        let Self { shared, method, mut options, retry, .. } = self;
         options.set_timeout(collect_timeout(&shared, options.timeout));
         let started = options.start();
-        let request = encode_request(&coders, request, false);
         let mut responses: Vec<_> = targets.iter().map(|_| Err(CallError::Cancelled)).collect();
         let mut calls = JoinSet::new();
-        for (position, target) in targets.into_iter().enumerate() {
-            let call = RawCall {
-                shared: shared.clone(),
-                to: target,
-                method: method.clone().into_label(),
-                options,
-                retry: None,
-            };
+        for (position, to) in targets.into_iter().enumerate() {
+            let call = Self { shared: shared.clone(), to, method: method.clone(), options, retry };
             let request = request.clone();
             let mut started = started;
             let span = ClientSpan::start(call.method.as_str(), &mut started.trace);
             let call = async move {
-                let mut response = Response::new(coders.1);
-                let result = ClientSpan::around(span, call.call(request, started, &response)).await;
+                let mut response = Response::new(coder);
+                let attempts = match (retry, request) {
+                    (Some(retry), Ok(request)) => call.repeat(request, started.trace, retry, &response),
+                    (_, request) => call.call(request, started, &response),
+                };
+                let result = ClientSpan::around(span, attempts).await;
                 (position, result.map(|()| response.of_success()))
             };
             if shared.is_closing() {
