@@ -99,6 +99,11 @@ impl Retry {
         self
     }
 
+    /// Lowers [`max_elapsed`](Self::max_elapsed) to this time.
+    pub(crate) fn within(self, time: Duration) -> Self {
+        self.max_elapsed(self.max_elapsed.min(time))
+    }
+
     /// Runs the operation until it succeeds, an error cannot be retried, or the limits on attempts or time are reached.
     ///
     /// # Panics

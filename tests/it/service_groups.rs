@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use distribute::error::RegistryError;
 use distribute::rpc::{ServiceHandle, StreamSender};
-use distribute::{Group, Node, NodeName, ReplyTo};
+use distribute::{Group, Node, NodeName, ReplyTo, Retry};
 use kit::{World, until};
 
 const SMALL: Group<()> = Group::new("small");
@@ -161,4 +161,40 @@ async fn gather_returns_the_result_of_each_server() {
     let results = tokio::spawn(model.server().timeout(kit::millis(100)).gather()).await.unwrap();
     assert!(results.iter().map(|(node, _)| node).eq(nodes.iter().map(Node::name)));
     assert_eq!(Vec::from_iter(results.iter().map(|(node, result)| result.as_ref() == Ok(node))), [true, true, false]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn stream_is_retried_until_a_handler_starts() {
+    let nodes = World::new(1).cluster(2).await;
+    let first_token = async |model: ModelClient, total| {
+        let mut tokens = model.tokens().retry(Retry::new()).total_timeout(kit::millis(total)).await?;
+        tokens.next().await.unwrap()
+    };
+    let of_group = first_token(ModelClient::new(&nodes[0], SMALL), 5000);
+    let of_node = first_token(ModelClient::new(&nodes[0], nodes[1].name()), 5000);
+    let impatient = async {
+        let failed = kit::within(kit::millis(300), first_token(ModelClient::new(&nodes[0], SMALL), 300)).await;
+        serve(&nodes[1]).await;
+        failed
+    };
+    let (of_group, of_node, failed) = tokio::join!(biased; of_group, of_node, impatient);
+    assert_eq!([&of_group.unwrap(), &of_node.unwrap()], [nodes[1].name(); 2]);
+    assert_eq!(failed.unwrap_err().effect(), distribute::Effect::NotDone);
+}
+
+#[tokio::test(start_paused = true)]
+async fn stream_whose_handler_has_started_is_retried_only_if_it_is_idempotent() {
+    const FAIL: distribute::Method<(), ()> = distribute::Method::new("fail");
+    let node = World::new(1).node("a", 1).await;
+    let (starts, started) = tokio::sync::mpsc::unbounded_channel();
+    let handler = move |(), _| {
+        starts.send(()).unwrap();
+        std::future::pending()
+    };
+    node.handle_stream(FAIL, handler).unwrap();
+    for (method, total) in [(FAIL, 1), (FAIL.idempotent(), 4)] {
+        let call = node.call_stream(node.name(), method, ()).timeout(kit::millis(10)).retry(Retry::new().attempts(3));
+        call.await.unwrap().next().await.unwrap().unwrap_err();
+        assert_eq!(started.len(), total);
+    }
 }

@@ -13,8 +13,10 @@ use tokio::time::{Instant, timeout_at};
 use super::attempts::{Plan, run_route};
 use super::outcome::{CallTally, Decoder, Failure, RawFuture, ended, unsent};
 use super::read_timer::{Pauses, ReadTimer};
+use super::retries::with_retries;
 use super::send::{Request, Sent, StartedCall, millis_until};
 use super::span::ClientSpan;
+use crate::api::retry::Retry;
 use crate::api::rpc::destination::{Route, Target};
 use crate::error::{CallError, CodecError};
 use crate::id::NodeId;
@@ -42,6 +44,7 @@ pub(super) struct Opening {
     pub(super) items: Option<TypeInfo>,
     /// Has the timeout of the whole stream.
     pub(super) started: StartedCall,
+    pub(super) retry: Option<Retry>,
     pub(super) start_timeout: Duration,
     pub(super) idle_timeout: Duration,
     pub(super) pauses: Pauses,
@@ -53,9 +56,9 @@ type Opened = (Box<Responses>, Option<Requests>);
 
 impl Opening {
     /// Runs the attempts of the call. `confirm` waits until the callee of an attempt is the final one.
-    async fn run<F>(&self, deadline: Instant, confirm: impl Fn(Opened) -> F) -> Result<Opened, CallError>
+    async fn run<F>(&self, deadline: Instant, confirm: impl Fn(Opened) -> F + Sync) -> Result<Opened, CallError>
     where
-        F: Future<Output = Result<(Opened, Verdict), CallError>>,
+        F: Future<Output = Result<(Opened, Verdict), CallError>> + Send,
     {
         let tally = CallTally::start(self.shared.clone());
         let end = |tally: CallTally<_>, result: Result<Opened, CallError>| {
@@ -75,7 +78,7 @@ impl Opening {
             let opened = self.open(request, &target, send_by).await?;
             Ok(confirm(opened).await?)
         };
-        match run_route(&self.shared, &self.to, plan, attempt).await {
+        match self.repeat(&|| Box::pin(run_route(&self.shared, &self.to, plan, attempt))).await {
             Ok((mut responses, requests)) if responses.source.is_some() => {
                 responses.tally = Some(tally);
                 responses.span = self.span.clone();
@@ -83,6 +86,15 @@ impl Opening {
             }
             ended => end(tally, ended),
         }
+    }
+
+    async fn repeat<'a>(
+        &self,
+        attempt: &(dyn Fn() -> RawFuture<'a, Result<Opened, CallError>> + Sync),
+    ) -> Result<Opened, CallError> {
+        let Some(retry) = self.retry else { return attempt().await };
+        let retry = retry.within(self.started.timeout);
+        Box::pin(with_retries(&self.shared, retry, self.started.is_idempotent, attempt)).await
     }
 
     /// Makes a call to a node, and returns when the request is queued.

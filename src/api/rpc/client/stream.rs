@@ -16,6 +16,7 @@ use super::read_timer::Pauses;
 use super::responses::{Opening, Requests, Responses};
 use super::span::ClientSpan;
 use crate::api::message::coder::Coder;
+use crate::api::retry::Retry;
 use crate::api::rpc::destination::Route;
 use crate::api::rpc::{CallOptions, CallParts};
 use crate::config::LONGEST;
@@ -45,11 +46,12 @@ pub struct StreamingCall<Q, R> {
     total_timeout: Duration,
     /// `None` for the timeout of `parts`.
     idle_timeout: Option<Duration>,
+    retry: Option<Retry>,
 }
 
 impl<Q, R> StreamingCall<Q, R> {
     pub(in crate::api::rpc) fn new(parts: CallParts<Q, R>, to: Route) -> Self {
-        Self { parts, to, total_timeout: LONGEST, idle_timeout: None }
+        Self { parts, to, total_timeout: LONGEST, idle_timeout: None, retry: None }
     }
 
     /// Sets the timeout for connecting, and then for each response. The default is
@@ -90,6 +92,16 @@ impl<Q, R> StreamingCall<Q, R> {
         self
     }
 
+    /// Repeats the call as long as no handler has started it, by the rules of [`Call::retry`](crate::rpc::Call::retry). An
+    /// [`idempotent`](Self::idempotent) call is repeated until its first response. The default is a single attempt.
+    ///
+    /// A callee does not confirm the start of a stream. So if it rejects the request, the first read makes the further attempts,
+    /// and returns the last error. The [`total_timeout`](Self::total_timeout) includes all attempts.
+    pub fn retry(mut self, retry: Retry) -> Self {
+        self.retry = Some(retry);
+        self
+    }
+
     /// Declares that the handler may run more than once: see [`Call::idempotent`](crate::rpc::Call::idempotent). A call
     /// to a group is repeated only until its first response, and not because that response takes long.
     pub fn idempotent(mut self) -> Self {
@@ -117,8 +129,13 @@ impl<Q: Send + 'static, R: Send + 'static> IntoFuture for StreamingCall<Q, R> {
 
 impl<Q: Send + 'static, R: Send + 'static> StreamingCall<Q, R> {
     fn prepare(self, kind: CallKind, items: Option<TypeInfo>) -> (Opening, Coder<R>) {
-        let Self { parts: CallParts { shared, method, coders, request, options }, to, total_timeout, idle_timeout } =
-            self;
+        let Self {
+            parts: CallParts { shared, method, coders, request, options },
+            to,
+            total_timeout,
+            idle_timeout,
+            retry,
+        } = self;
         let mut started = CallOptions { timeout: total_timeout, ..options }.start();
         let opening = Opening {
             span: ClientSpan::start(method.name(), &mut started.trace),
@@ -129,6 +146,7 @@ impl<Q: Send + 'static, R: Send + 'static> StreamingCall<Q, R> {
             to,
             method: method.name().to_owned(),
             started,
+            retry,
             start_timeout: options.timeout,
             idle_timeout: idle_timeout.unwrap_or(options.timeout),
             pauses: Pauses::default(),
@@ -151,7 +169,7 @@ impl<Q: Send + 'static, R: Send + 'static> StreamingCall<Q, R> {
     async fn run(self) -> Result<ResponseStream<R>, CallError> {
         let (opening, coder) = self.prepare(CallKind::ServerStream, None);
         let pauses = opening.pauses.clone();
-        if let Route::Node(_) = opening.to {
+        if matches!(opening.to, Route::Node(_)) && opening.retry.is_none() {
             let (responses, _) = opening.until_sent().await?;
             return Ok(ResponseStream { state: State::Open(responses), coder, pauses });
         }
@@ -216,7 +234,7 @@ impl<R> Drop for Read<'_, R> {
 }
 
 enum State<R> {
-    /// A call to a name or a group, before its first response. The mutex only makes the type `Sync`.
+    /// A call to a name or a group, or with retries, before its first response. The mutex only makes the type `Sync`.
     First(Mutex<FirstResponse<R>>),
     Open(Box<Responses>),
     /// No callee has responded.
