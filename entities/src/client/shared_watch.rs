@@ -76,8 +76,9 @@ struct SharedWatch {
     task: AbortHandle,
 }
 
-#[derive(Default)]
 struct Demand {
+    /// An error until the first result.
+    latest: watch::Receiver<Latest>,
     /// Watchers that need a call which starts after them. The last result may lack a change that they have made.
     joiners: Mutex<Vec<Joiner>>,
     needs_call: Notify,
@@ -95,9 +96,11 @@ impl SharedWatch {
         if let Some(shared) = running.get(&id).and_then(Weak::upgrade) {
             return shared;
         }
-        let demand = Arc::<Demand>::default();
+        let (results, latest) = watch::channel(Err(SHUTDOWN));
+        let outage = watch::Sender::default();
+        let demand = Arc::new(Demand { latest, joiners: Mutex::default(), needs_call: Notify::new(), outage });
         let task = Task { client, source, demand: demand.clone(), timeout: id.timeout };
-        let task = tokio::spawn(async move { tokio::join!(biased; task.follow_changes(), task.make_calls()) });
+        let task = tokio::spawn(async move { tokio::join!(biased; task.follow_changes(), task.make_calls(results)) });
         let shared = Arc::new(Self { id: id.clone(), watches: watches.clone(), demand, task: task.abort_handle() });
         running.insert(id, Arc::downgrade(&shared));
         shared
@@ -114,6 +117,7 @@ impl Drop for SharedWatch {
     }
 }
 
+#[derive(Clone)]
 pub(super) struct Watcher {
     shared: Arc<SharedWatch>,
     node: WeakNode,
@@ -132,6 +136,16 @@ impl Watcher {
             latest: None,
             is_cut_off: false,
         })
+    }
+
+    /// Returns the last result of the shared task, unless that has failed for good.
+    pub(super) fn present(&self) -> Option<(Arc<Envelope>, Node)> {
+        let result = self.shared.demand.latest.borrow().clone().ok()?;
+        Some((result, self.node.upgrade()?))
+    }
+
+    pub(super) fn outage(&self) -> Option<CallError> {
+        self.shared.demand.outage.borrow().clone()
     }
 
     pub(super) async fn next(&mut self) -> Result<(Arc<Envelope>, Node), CallError> {
@@ -200,8 +214,7 @@ struct Task {
 }
 
 impl Task {
-    async fn make_calls(&self) {
-        let latest = watch::Sender::<Latest>::new(Err(SHUTDOWN));
+    async fn make_calls(&self, latest: watch::Sender<Latest>) {
         let mut joiners = Vec::new();
         let mut timeout = self.timeout;
         let mut backoff = Backoff::of_weak(&self.client.router.node, ATTEMPTS);

@@ -2,7 +2,7 @@
 
 use std::fmt;
 use std::pin::Pin;
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex, Weak};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -36,12 +36,11 @@ impl<R: Sendable> EntityCall<R> {
     /// reached its [limit of streams](distribute::config::RpcConfig::max_streams), the watch instead calls the method
     /// once or twice per second.
     pub fn watch(self) -> Watch<R> {
-        let results = stream::try_unfold(Stage::New(self), |stage| async move {
-            let mut watcher = stage.into_watcher()?;
+        let next = |mut watcher: Watcher| async move {
             let (result, node) = watcher.next().await?;
-            Ok(Some((decode(&result, &node)?, Stage::Joined(watcher))))
-        });
-        Watch(Mutex::new(Box::pin(results.fuse())))
+            Ok((decode(&result, &node)?, watcher))
+        };
+        Watch::new(Box::new(|| self.join()), next, present)
     }
 
     /// Like [`watch`](Self::watch), but also reports when the node is cut off from the entity, and waits for the first result
@@ -88,15 +87,18 @@ impl<R: Sendable> EntityCall<R> {
     /// }
     /// ```
     pub fn watch_events(self) -> Watch<WatchEvent<R>> {
-        let events = stream::try_unfold(Stage::New(self), |stage| async move {
-            let mut watcher = stage.into_watcher()?;
+        let next = |mut watcher: Watcher| async move {
             let event = match watcher.next_event().await? {
                 WatchEvent::Current((result, node)) => WatchEvent::Current(decode(&result, &node)?),
                 WatchEvent::CutOff(cause) => WatchEvent::CutOff(cause),
             };
-            Ok(Some((event, Stage::Joined(watcher))))
-        });
-        Watch(Mutex::new(Box::pin(events.fuse())))
+            Ok((event, watcher))
+        };
+        let present_event = |watcher: &Watcher| match watcher.outage() {
+            Some(cause) => Some(WatchEvent::CutOff(cause)),
+            None => present(watcher).map(WatchEvent::Current),
+        };
+        Watch::new(Box::new(|| self.join()), next, present_event)
     }
 
     fn join(self) -> Result<Watcher, CallError> {
@@ -111,18 +113,28 @@ impl<R: Sendable> EntityCall<R> {
     }
 }
 
-enum Stage<R> {
-    New(EntityCall<R>),
-    Joined(Watcher),
+type Join = Box<dyn FnOnce() -> Result<Watcher, CallError> + Send>;
+
+/// The stream and [`Watch::get`] share it, because either of them may start the watch.
+enum Stage {
+    New(Join),
+    Started(Result<Watcher, CallError>),
 }
 
-impl<R: Sendable> Stage<R> {
-    fn into_watcher(self) -> Result<Watcher, CallError> {
-        match self {
-            Self::New(call) => call.join(),
-            Self::Joined(watcher) => Ok(watcher),
-        }
+impl Stage {
+    fn watcher(&mut self) -> Result<Watcher, CallError> {
+        let watcher = match std::mem::replace(self, Self::Started(Err(CallError::Panicked))) {
+            Self::New(join) => join(),
+            Self::Started(watcher) => watcher,
+        };
+        *self = Self::Started(watcher.clone());
+        watcher
     }
+}
+
+fn present<R: Sendable>(watcher: &Watcher) -> Option<R> {
+    let (result, node) = watcher.present()?;
+    decode(&result, &node).ok()
 }
 
 /// Watchers share a result in its encoded form, because it need not be `Clone`.
@@ -170,12 +182,43 @@ type Results<R> = Pin<Box<dyn Stream<Item = Result<R, CallError>> + Send>>;
 /// The results of a [watched](EntityCall::watch) method. Also a [`Stream`]. It starts with its first read, which needs a tokio
 /// runtime, and does not keep the node running.
 #[must_use = "a watch starts when it is read"]
-pub struct Watch<R>(
+pub struct Watch<R> {
     /// The mutex only makes the type `Sync`.
-    Mutex<Results<R>>,
-);
+    results: Mutex<Results<R>>,
+    /// The stream owns it, so the watch ends after an error.
+    stage: Weak<Mutex<Stage>>,
+    present: fn(&Watcher) -> Option<R>,
+}
+
+impl<R: 'static> Watch<R> {
+    fn new<F>(join: Join, next: fn(Watcher) -> F, present: fn(&Watcher) -> Option<R>) -> Self
+    where
+        F: Future<Output = Result<(R, Watcher), CallError>> + Send + 'static,
+    {
+        let owned = Arc::new(Mutex::new(Stage::New(join)));
+        let stage = Arc::downgrade(&owned);
+        let results = stream::try_unfold((owned, None::<Watcher>), move |(stage, watcher)| async move {
+            let watcher = watcher.map_or_else(|| lock(&stage).watcher(), Ok)?;
+            let (result, watcher) = next(watcher).await?;
+            Ok(Some((result, (stage, Some(watcher)))))
+        });
+        Self { results: Mutex::new(Box::pin(results.fuse())), stage, present }
+    }
+}
 
 impl<R> Watch<R> {
+    /// Returns the latest result that this node has, without waiting. It follows the entity also if nothing calls
+    /// [`next`](Self::next), and takes no item from that stream. Each call decodes the result.
+    ///
+    /// Returns `None` before the first result, so await `next` once at the start. It is also `None` after an error that `next`
+    /// would return. During an outage, a [`watch`](EntityCall::watch) keeps its last result, and
+    /// [`watch_events`](EntityCall::watch_events) has `CutOff`.
+    pub fn get(&self) -> Option<R> {
+        let stage = self.stage.upgrade()?;
+        let watcher = lock(&stage).watcher().ok()?;
+        (self.present)(&watcher)
+    }
+
     /// Waits for the next result. Returns `None` only after an error.
     ///
     /// # Errors
@@ -194,7 +237,7 @@ impl<R> Stream for Watch<R> {
     type Item = Result<R, CallError>;
 
     fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        lock(&self.0).as_mut().poll_next(context)
+        lock(&self.results).as_mut().poll_next(context)
     }
 }
 

@@ -6,7 +6,7 @@ use distribute::error::{CallError, SendError};
 use distribute::trace::TraceId;
 use distribute::{Message, Node};
 use distribute_entities::store::{Fault, StoreOperation};
-use distribute_entities::{Entities, EntityContext, MemoryStore, StoreError, entity};
+use distribute_entities::{Entities, EntityContext, MemoryStore, StoreError, WatchEvent, entity};
 use kit::{millis, secs, within};
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
@@ -222,4 +222,27 @@ async fn log_events_of_a_method_have_its_trace_key_and_name() {
     id.scope(scores.get("a").add(1).into_future()).await.unwrap();
     let (_, span) = log.only("adding").spans.remove(0);
     assert_eq!(["method", "key", "trace_id"].map(|field| &*span[field]), ["test.score.add", "a", &id.to_string()]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn present_value_follows_the_entity_without_a_reader() {
+    let cluster = Cluster::new().await;
+    let host = cluster.host(1).await;
+    let log = cluster.logs.get("a");
+    let mut numbers = log.numbers().watch();
+    let events = log.numbers().watch_events();
+    assert_eq!(numbers.get(), None);
+    for count in 1..=2 {
+        log.append(7).await.unwrap();
+        within(millis(200), kit::until("it has changed", || numbers.get() == Some(vec![7; count]))).await;
+    }
+    assert_eq!(numbers.next().await, Some(Ok(vec![7, 7])));
+    assert_eq!(events.get(), Some(WatchEvent::Current(vec![7, 7])));
+
+    host.node.shutdown().await;
+    kit::until("it is cut off", || matches!(events.get(), Some(WatchEvent::CutOff(_)))).await;
+    assert_eq!(numbers.get(), Some(vec![7, 7]));
+    cluster.seed.shutdown().await;
+    numbers.next().await.unwrap().unwrap_err();
+    assert_eq!(numbers.get(), None);
 }
