@@ -1,12 +1,17 @@
 //! The error that all others convert to.
 
+use std::error::Error as _;
+use std::fmt;
+
 use crate::error::{
     CallError, CodecError, ConfigError, ConnectError, Effect, ElectionError, IdentityError, OtherError, ParseError,
     RegistryError, RequestStreamError, Retryable, SendError, StaleToken, StartError, TryRecvError, TrySendError,
 };
 
 /// Any error of this crate, for use with `?`.
-#[derive(Debug, thiserror::Error)]
+///
+/// `{:?}` prints its message and its causes, because that is how Rust prints the error of `main`. `{:#?}` prints its structure.
+#[derive(thiserror::Error)]
 #[non_exhaustive]
 #[expect(missing_docs, reason = "each variant says no more than the error that it holds")]
 pub enum Error {
@@ -74,6 +79,38 @@ impl Error {
     }
 }
 
+impl fmt::Debug for Error {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if f.alternate() {
+            let (variant, error): (_, &dyn fmt::Debug) = match self {
+                Self::Parse(error) => ("Parse", error),
+                Self::Identity(error) => ("Identity", error),
+                Self::Config(error) => ("Config", error),
+                Self::Start(error) => ("Start", error),
+                Self::Codec(error) => ("Codec", error),
+                Self::Connect(error) => ("Connect", error),
+                Self::Send(error) => ("Send", error),
+                Self::Recv(error) => ("Recv", error),
+                Self::Call(error) => ("Call", error),
+                Self::Registry(error) => ("Registry", error),
+                Self::Election(error) => ("Election", error),
+                Self::StaleToken(error) => ("StaleToken", error),
+                Self::RequestStream(error) => ("RequestStream", error),
+                Self::Other(error) => ("Other", error),
+            };
+            return f.debug_tuple(variant).field(error).finish();
+        }
+        write!(f, "{self}")?;
+        if self.source().is_some() {
+            f.write_str("\n\nCaused by:")?;
+        }
+        for cause in std::iter::successors(self.source(), |cause| (*cause).source()) {
+            write!(f, "\n    {cause}")?;
+        }
+        Ok(())
+    }
+}
+
 impl Retryable for Error {
     fn effect(&self) -> Effect {
         self.effect()
@@ -87,5 +124,18 @@ impl Retryable for Error {
 impl<M> From<TrySendError<M>> for Error {
     fn from(error: TrySendError<M>) -> Self {
         Self::Send(error.error)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn debug_prints_the_causes_or_the_structure() {
+        let error = Error::from(CallError::NotSent(SendError::Shutdown));
+        assert_eq!(format!("{error:?}"), format!("{error}\n\nCaused by:\n    {}", SendError::Shutdown));
+        assert!(format!("{error:#?}").starts_with("Call(\n    NotSent("));
+        assert_eq!(format!("{:?}", Error::from(CallError::Overloaded)), CallError::Overloaded.to_string());
     }
 }
