@@ -111,6 +111,7 @@ fn method((function, is_idempotent): &(TraitItemFn, bool)) -> Result<Method<'_>>
                 let message = "a streaming method returns nothing: send the last value through the `StreamSender`";
                 return Err(Error::new_spanned(&signature.output, message));
             }
+            signature::check_sent(item)?;
             arguments.pop();
             item.clone()
         }

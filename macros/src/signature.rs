@@ -4,13 +4,15 @@ use proc_macro2::{Span, TokenStream, TokenTree};
 use quote::ToTokens;
 use syn::{
     Attribute, Error, FnArg, GenericArgument, Ident, Pat, PathArguments, Result, ReturnType, Signature, Type,
-    Visibility,
+    TypeParamBound, Visibility,
 };
 
 use crate::layout::inner_types;
 
 /// Maximum number of arguments: that of the tuples that serde supports.
 pub(crate) const MAX_ARGUMENTS: usize = 16;
+
+const BORROWED: &str = "this value is sent to another node, so it must own its data; use `String` or `Vec`";
 
 /// An argument that is sent.
 pub(crate) struct Argument {
@@ -20,6 +22,9 @@ pub(crate) struct Argument {
 
 /// Checks that a method can be called from another node, and returns its arguments without `self`.
 pub(crate) fn arguments(signature: &Signature) -> Result<Vec<Argument>> {
+    if let Some(lifetime) = signature.generics.lifetimes().next() {
+        return Err(Error::new_spanned(lifetime, BORROWED));
+    }
     if let Some(parameter) = signature.generics.params.first() {
         let message = "a method that other nodes call has no generic parameters, because both sides must agree on its types; \
              use concrete types";
@@ -47,16 +52,52 @@ fn argument(input: &FnArg) -> Option<Result<Argument>> {
 /// Rejects types that cannot be sent.
 pub(crate) fn check_sent(ty: &Type) -> Result<()> {
     let message = match ungrouped(ty) {
-        Type::Reference(_) => "this value is sent to another node, so it must own its data; use `String` or `Vec`",
+        Type::Reference(_) => BORROWED,
         Type::ImplTrait(_) => "this value is sent to another node; use a concrete type",
         _ if contains_self(ty.to_token_stream()) => "`Self` is another type in the client; write the name of the type",
         Type::Path(path) if is_dynamic_error(&path.path) => {
             "this error cannot be sent to another node; return `Result<T, String>`, or an error type of your own that derives \
              `Serialize` and `Deserialize`"
         }
-        _ => return inner_types(ty).into_iter().try_for_each(check_sent),
+        _ => {
+            inner_types(ty).into_iter().try_for_each(check_sent)?;
+            if !borrows(ty) {
+                return Ok(());
+            }
+            BORROWED
+        }
     };
     Err(Error::new_spanned(ty, message))
+}
+
+/// Returns whether any part of a type has another lifetime than `'static`.
+fn borrows(ty: &Type) -> bool {
+    let path = match ungrouped(ty) {
+        Type::Reference(reference) => return reference.lifetime.as_ref().is_none_or(|it| it.ident != "static"),
+        Type::Path(path) => &path.path,
+        Type::TraitObject(object) => {
+            return object
+                .bounds
+                .iter()
+                .any(|bound| matches!(bound, TypeParamBound::Lifetime(it) if it.ident != "static"));
+        }
+        _ => return inner_types(ty).into_iter().any(borrows),
+    };
+    let last = path.segments.last().expect("a path has a segment");
+    let PathArguments::AngleBracketed(arguments) = &last.arguments else { return false };
+    let hides_lifetime = last.ident == "Cow" && arguments.args.len() == 1;
+    arguments.args.iter().any(|argument| match argument {
+        GenericArgument::Lifetime(lifetime) => lifetime.ident != "static",
+        // A type of the user may also have the name `Cow`.
+        GenericArgument::Type(Type::Slice(_)) if hides_lifetime => true,
+        GenericArgument::Type(Type::Path(inner)) if hides_lifetime && is_unsized(&inner.path) => true,
+        GenericArgument::Type(ty) => borrows(ty),
+        _ => false,
+    })
+}
+
+fn is_unsized(path: &syn::Path) -> bool {
+    path.segments.last().is_some_and(|last| last.ident == "str" || last.ident == "Path")
 }
 
 fn is_dynamic_error(path: &syn::Path) -> bool {
