@@ -25,6 +25,13 @@ pub(crate) struct Options {
     /// Counts only the calls, failures and latencies of the interval, instead of all since the start of the node.
     #[arg(long)]
     recent: bool,
+    /// Also lists the internal methods of entities, queues and feeds. The JSON always has them.
+    #[arg(long)]
+    all: bool,
+}
+
+fn is_internal(method: &str) -> bool {
+    ["distribute.", "distribute-queues."].iter().any(|prefix| method.starts_with(prefix))
 }
 
 /// Returns the calls of a method after an earlier reading. Without one, the method was not served yet.
@@ -101,6 +108,9 @@ pub(crate) async fn run(cluster: &Cluster, options: &Options, output: &Output) -
                 stats,
             }
         }));
+    }
+    if !options.all && !output.json {
+        served.retain(|served| !is_internal(&served.method));
     }
     let headings = ["NODE", "METHOD", "REQUEST", "RESPONSE", "CALLS", "CALLS/S", "FAILURES", "P50", "P99"];
     output.list(&served, headings, |Served { node, calls_per_second, stats, .. }| {

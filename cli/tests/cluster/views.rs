@@ -77,6 +77,11 @@ async fn services_lists_methods_with_their_figures() {
     assert!(status == 0 && out.contains("CALLS/S") && out.contains("stream of u64"), "{out}");
     cluster.wait_for_top("halve ");
 
+    let internal = node.handle_inline(Method::new("distribute-queues.request"), |(): ()| ()).unwrap();
+    let lists_it = |command| cluster.run(&format!("{command} --interval 0.01")).1.contains("distribute-queues");
+    assert_eq!(["services", "services --all", "--json services"].map(lists_it), [false, true, true]);
+    internal.stop();
+
     tokio::spawn(async move {
         while node.call(node.name(), HALVE, 2).await.is_ok() {
             tokio::time::sleep(std::time::Duration::from_millis(10)).await;
