@@ -9,6 +9,8 @@
 //!     --join client@10.0.0.1 --workers 2
 //!     on two or more hosts: the client waits until there is a worker
 //! ```
+//!
+//! Type `join` or `leave` to let a worker's node act as a cache or not, and a number to ask the cache for that key.
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -20,6 +22,8 @@ use tokio::task::JoinSet;
 
 use crate::common::{Result, explain, say};
 
+#[path = "worker_pool/cache.rs"]
+mod cache;
 mod common;
 #[path = "worker_pool/demo.rs"]
 mod demo;
@@ -80,7 +84,14 @@ async fn run(builder: NodeBuilder, (workers, jobs): (Option<usize>, Option<u32>)
     let mut input = common::input();
     match jobs {
         Some(jobs) => run_jobs(&node, jobs).await?,
-        None => while input.recv().await.is_some() {},
+        None => {
+            let service = cache::serve(&node).await?;
+            while let Some(command) = input.recv().await {
+                if let Err(error) = cache::run_command(&node, &service, command.trim()).await {
+                    say!("{}", explain(&*error));
+                }
+            }
+        }
     }
     node.shutdown().await;
     Ok(())
