@@ -126,6 +126,8 @@ mod sending;
 mod server;
 mod stats;
 mod stored;
+#[cfg(test)]
+mod tests;
 mod untyped;
 mod worker;
 

@@ -111,6 +111,8 @@ const HIDDEN_STATE: &[&str] = &[
     "src/connection/calls.rs",
     "src/util/handoff.rs",
     "src/transport/socket/batches.rs",
+    // Only in unit tests.
+    "entities/src/queue/clock.rs",
     // Caches.
     "src/api/message/types.rs",
     "src/util/buffers.rs",

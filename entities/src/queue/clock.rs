@@ -3,15 +3,17 @@
 //! Sections and outboxes have clocks of their own that never jump. They need the system's clock only to measure the time
 //! between two processes.
 
-#[cfg(test)]
-mod tests;
-
 use std::time::SystemTime;
 
 use distribute::node::LeaseClock;
-use serde::{Deserialize, Serialize};
 
-use super::stored::Millis;
+use super::stored::{Millis, Offsets};
+
+#[cfg(test)]
+thread_local! {
+    /// Milliseconds by which a test sets the system's clock ahead.
+    pub(super) static ERROR: std::cell::Cell<i64> = const { std::cell::Cell::new(0) };
+}
 
 /// Smallest change of the system's clock that counts as a step, and the time between two checks.
 pub(super) const MIN_STEP: Millis = 1000;
@@ -23,7 +25,7 @@ pub(super) fn system_time() -> Millis {
     let time = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default() + of_tokio.saturating_duration_since(real);
     let time = time.saturating_sub(real.saturating_duration_since(of_tokio)).as_millis() as Millis;
     #[cfg(test)]
-    let time = time.saturating_add_signed(tests::ERROR.get());
+    let time = time.saturating_add_signed(ERROR.get());
     time
 }
 
@@ -51,15 +53,6 @@ impl Steps {
         }
         is_step
     }
-}
-
-/// Milliseconds by which the clock of a section is ahead of the system's.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Offsets {
-    /// After the last step, which is taken for a correction.
-    corrected: i64,
-    /// On the last host. It is higher if that host has found a save from its future, so that one of two clocks was wrong.
-    last: i64,
 }
 
 impl Offsets {

@@ -18,12 +18,11 @@ use std::time::Duration;
 pub(super) use self::draft::{Draft, MAX_OBSOLETE};
 pub(super) use self::ids::Ids;
 pub(super) use self::window::{CallId, Departure, HostCondition, Presence, Terms, Window};
-use super::clock::Offsets;
 use super::item::Item;
 use super::name::SectionKey;
 use super::protocol::{Failure, Options, Source};
 use super::stats::{ConsumerStats, QueueStats};
-use super::stored::{Annex, Millis, Series, State, seal};
+use super::stored::{Annex, Millis, Offsets, Series, State, seal};
 use crate::store::Record;
 
 pub(super) struct Section {

@@ -31,7 +31,6 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
 use super::Cause;
-use super::clock::Offsets;
 use super::item::{Item, Items, MessageId};
 use super::name::SectionKey;
 use crate::error::{StoreError, explain};
@@ -89,6 +88,15 @@ impl Default for State {
             offsets: Offsets::default(),
         }
     }
+}
+
+/// Milliseconds by which the clock of a section is ahead of the system's.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Offsets {
+    /// After the last step, which is taken for a correction.
+    pub(super) corrected: i64,
+    /// On the last host. It is higher if that host has found a save from its future, so that one of two clocks was wrong.
+    pub(super) last: i64,
 }
 
 /// The chunks that exist.

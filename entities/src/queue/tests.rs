@@ -1,19 +1,13 @@
 //! Delays beside a clock that is wrong, or is set.
 
-use std::cell::Cell;
-
 use distribute::Node;
 use kit::{World, millis, secs};
 use tokio::time::{Instant, sleep};
 
-use super::*;
+use super::clock::{ERROR, Steps};
+use super::stored::Offsets;
 use crate::store::Fault;
 use crate::{LocalOutbox, MemoryStore, Queue, Queues};
-
-thread_local! {
-    /// Milliseconds by which the system's clock is ahead.
-    pub(super) static ERROR: Cell<i64> = const { Cell::new(0) };
-}
 
 const HOUR: i64 = 3_600_000;
 const NUMBERS: Queue<u64> = Queue::new("numbers");
