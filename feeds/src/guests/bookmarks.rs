@@ -30,6 +30,7 @@ pub(super) struct Bookmarks {
 struct Mark {
     cursor: Option<Cursor>,
     interrupted_at: Option<Instant>,
+    has_values: bool,
 }
 
 impl Bookmarks {
@@ -42,9 +43,14 @@ impl Bookmarks {
         self.open.get(publisher).is_some_and(|mark| mark.interrupted_at.is_some())
     }
 
-    /// Returns whether the gate reaches all publishers, or `None` if there are none.
+    /// Returns whether the gate reaches all publishers, or `None` if there are none. If some of them have sent values,
+    /// only these count. Each gate at which guests may publish is a publisher, so no gate reaches all in a partition.
     pub(super) fn is_current(&self) -> Option<bool> {
-        (!self.open.is_empty()).then_some(self.interrupted == 0)
+        if self.interrupted == 0 {
+            return (!self.open.is_empty()).then_some(true);
+        }
+        let mut with_values = self.open.values().filter(|mark| mark.has_values).peekable();
+        Some(with_values.peek().is_some() && with_values.all(|mark| mark.interrupted_at.is_none()))
     }
 
     /// Forgets all places, because a gate has started the subscription again.
@@ -57,12 +63,13 @@ impl Bookmarks {
         let mark = self.open.entry(publisher.clone()).or_insert_with(|| {
             let at = self.ended.iter().position(|(ended, _)| ended == publisher);
             let cursor = at.and_then(|at| self.ended.remove(at)).map(|(_, cursor)| cursor);
-            Mark { cursor, interrupted_at: None }
+            Mark { cursor, ..Mark::default() }
         });
         let was_interrupted = mark.interrupted_at.is_some();
         if let Some(number) = number {
             mark.cursor.get_or_insert_default().after = number;
         }
+        mark.has_values |= matches!(content, Content::Value { .. });
         match content {
             Content::Position(cursor) => mark.cursor = Some(*cursor),
             Content::Interrupted => _ = mark.interrupted_at.get_or_insert_with(Instant::now),

@@ -260,3 +260,21 @@ async fn guest_stays_on_the_smaller_side_only_if_all_its_publishers_are_there() 
         assert_eq!(site.gate_of(&guest).node().local_addr().ip(), gates[large], "an idle guest leaves");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn guest_stays_with_its_publisher_although_guests_may_publish_at_the_other_gate() {
+    let site = site(5, 2).await;
+    let [large, small] = [0, 1].map(|side| site.gates[side].node().local_addr().ip());
+    site.world.network.cut(SHOP, large);
+    let guest = till(&site, "a@shop").await;
+    site.world.network.heal_all();
+    let publisher = TICKS.publisher(&site.members[1]).unwrap();
+    let mut values = TICKS.subscribe(&guest, "all").await.unwrap().values();
+    publisher.publish("all", &0).unwrap();
+    values.next().await.unwrap().unwrap();
+
+    site.world.network.partition(&[ip(1), ip(3), large], &[ip(2), small]);
+    sleep(secs(60)).await;
+    publisher.publish("all", &1).unwrap();
+    assert!(rest(&mut values).await.contains(&Ok(1)));
+}

@@ -68,7 +68,8 @@ use crate::util::sync::lock;
 /// session until a gate in a better state admits it. The move ends its open calls.
 ///
 /// A guest with subscriptions to feeds stays as long as its gate reaches all their publishers and all its queues. Those
-/// publishers are on the same side of the partition, so another gate would not reach them.
+/// publishers are on the same side of the partition, so another gate would not reach them. Once a subscription has received
+/// values, only their publishers count.
 ///
 /// A guest cannot move if it has only the UDP address of one load balancer. Base the health check of that balancer on
 /// `gate.node().health()`, and let the balancer use all gates if none is healthy.
