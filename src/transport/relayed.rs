@@ -37,6 +37,13 @@ use crate::wire::relay::{DetourPacket, Part, RelayDatagram, encode};
 /// Time between the arrival of a packet and the check whether QUIC has found an acknowledgement in it.
 const ACK_CHECK_DELAY: Duration = Duration::from_millis(20);
 
+/// Time after which a route tries a relay again that is much nearer than its own. Its packets wait if that one still fails,
+/// so the time doubles with each try.
+const RETURN_DELAY: Duration = Duration::from_secs(20);
+
+/// A relay is much nearer if it halves the round trip, and saves at least this time.
+const MIN_SAVING: Duration = Duration::from_millis(20);
+
 /// Maximum number of received packets that wait for QUIC. Later ones are dropped.
 const MAX_ARRIVED: usize = 1024;
 
@@ -80,6 +87,9 @@ struct State {
 #[derive(Debug, Default)]
 struct Route {
     relay: Option<NodeName>,
+    selected_at: Option<Instant>,
+    /// Number of times that it has tried a nearer relay.
+    returns: u32,
     /// Time at which the last acknowledgement from the peer was due.
     acknowledged: Option<Instant>,
     /// Notified by each packet in the name of the peer.
@@ -91,6 +101,8 @@ struct Route {
 #[derive(Debug)]
 struct Relay {
     connection: Connection,
+    /// That of the handshake, because later ones include queues and outages.
+    rtt: Duration,
     /// Peers that can be reached through this relay, with the time of the last packet from them.
     peers: HashMap<ShortId, Option<Instant>>,
     /// Parts that arrived before the other part of their packet.
@@ -101,9 +113,10 @@ struct Relay {
 impl RelayedSocket {
     /// Adds a connection to a relay. It replaces the earlier one, for the same peers.
     pub(crate) fn add_relay(&self, relay: NodeName, connection: Connection) {
+        let rtt = connection.path().rtt;
         let mut state = lock(&self.state);
         let peers = state.relays.remove(&relay).map(|relay| relay.peers).unwrap_or_default();
-        state.relays.insert(relay, Relay { connection, peers, parts: VecDeque::new(), used: now() });
+        state.relays.insert(relay, Relay { rtt, connection, peers, parts: VecDeque::new(), used: now() });
     }
 
     /// Sends packets through other relays, if possible, because the connection to this one has ended.
@@ -301,17 +314,38 @@ impl State {
         let was_responsive = is_recent(route.acknowledged, now);
         route.acknowledged = route.acknowledged.max(acknowledged);
         if was_responsive && route.relay.is_some() {
+            let delay = RETURN_DELAY * 2u32.saturating_pow(route.returns);
+            if route.selected_at.is_some_and(|at| now.saturating_duration_since(at) >= delay) {
+                route.selected_at = Some(now);
+                self.return_to_near_relay(peer);
+            }
             return;
         }
+        route.selected_at = Some(now);
         let previous = route.relay.take();
         let heard = |name: &NodeName| *self.relays.get(name)?.peers.get(&peer)?;
         let active = self.relays_by_peer.get(&peer).into_iter().flatten().filter(|name| is_recent(heard(name), now));
         let selected = match previous.filter(|_| has_lost) {
             // The relays take turns in the order of their names. If all have had their turn, the first one is next.
             Some(previous) => active.min_by_key(|name| **name <= previous),
-            None => active.min_by_key(|name| self.relays[*name].connection.path().rtt),
+            None => active.min_by_key(|name| self.relays[*name].rtt),
         };
         route.relay = selected.cloned();
+    }
+
+    /// Gives a relay one try for each time that it has delivered packets of the peer.
+    fn return_to_near_relay(&mut self, peer: ShortId) {
+        let Some(Route { relay: Some(selected), returns, .. }) = self.routes.get_mut(&peer) else { return };
+        let Some(present) = self.relays.get(selected).map(|relay| relay.rtt) else { return };
+        for (name, relay) in &mut self.relays {
+            let is_near = relay.rtt + relay.rtt.max(MIN_SAVING) <= present;
+            if is_near && !relay.connection.is_closed() && relay.peers.get_mut(&peer).and_then(Option::take).is_some() {
+                tracing::debug!(target: "distribute::connection", from = %selected, to = %name, "returning to a nearer relay");
+                *selected = name.clone();
+                *returns += 1;
+                return;
+            }
+        }
     }
 }
 

@@ -124,6 +124,12 @@ async fn cut_pair_of_one_site_uses_the_relay_of_that_site() {
         keep_calling(a, b, 1, secs(15)).await;
         assert!(is_relayed(a, b));
         assert!(keep_calling(a, b, 1, secs(5)).await < millis(20), "seed {seed}");
+
+        world.network.block_udp(ip(site[2]), true);
+        keep_calling(a, b, 1, secs(2)).await;
+        world.network.block_udp(ip(site[2]), false);
+        keep_calling(a, b, 1, secs(25)).await;
+        assert!(keep_calling(a, b, 1, secs(2)).await < millis(20), "after an outage of the relay, seed {seed}");
     }
 }
 
