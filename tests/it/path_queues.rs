@@ -135,3 +135,32 @@ async fn calls_to_a_mailbox_get_a_short_queue_beside_a_transfer_in_either_direct
         assert!(median(&calls) < millis(90), "{:?}", median(&calls));
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn download_gets_its_rate_beside_an_earlier_upload() {
+    let down = path(5, millis(40));
+    let world = world(&down);
+    world.network.set_conditions_between(ip(2), ip(1), down.bandwidth(62_500).queue(64 * 1024));
+    let (server, home) = world.pair().await;
+    let _upload = Transfer::start(&home, &server, Load::Messages(8 * 1024));
+    sleep(secs(10)).await;
+    let mut download = Transfer::start(&server, &home, Load::Stream);
+    sleep(secs(40)).await;
+    assert!(download.received() > 40 * 625_000 / 2, "{}", download.received());
+}
+
+#[tokio::test(start_paused = true)]
+async fn transfer_keeps_its_rate_on_a_route_that_becomes_longer_than_the_long_target() {
+    for rtt in [450, 560] {
+        let world = world(&path(1, millis(20)).queue(125_000));
+        let (from, to) = world.pair().await;
+        let mut upload = Transfer::start(&from, &to, Load::Stream);
+        sleep(secs(10)).await;
+        world.network.set_conditions(path(1, millis(rtt)).queue(125_000));
+        sleep(secs(20)).await;
+        let before = upload.received();
+        sleep(secs(30)).await;
+        let share = (upload.received() - before) as f64 / (30.0 * 125_000.0);
+        assert!(share > 0.75, "{share} at {rtt} ms");
+    }
+}

@@ -3,6 +3,9 @@
 //! The limit is the data that the path delivers in a *target* round trip, which is short beside calls and long otherwise. It costs
 //! a sender nothing if the queue is its own. If its rate falls, the delay has another cause: another flow, the return path or a
 //! longer route. The target is then *lifted* for a time.
+//!
+//! Senders with the long target keep a round trip of their own near it. So up to its trigger, that target lowers no limit, and each
+//! probe that raises the rate raises the limit. A download thus gets its rate while an upload delays its acknowledgements.
 
 use std::time::{Duration, Instant};
 
@@ -44,10 +47,6 @@ const PROBE_SHARE: f64 = 0.25;
 const UPWARD_PROBE_ROUNDS: u32 = 8;
 const DOWNWARD_PROBE_ROUNDS: u32 = 32;
 const BETWEEN_UPWARD_PROBES: u32 = UPWARD_PROBE_ROUNDS / 2;
-
-/// Factor per round for the rate that a sender has had. While it is well below that rate, it probes upwards in each round. A
-/// download thus regains its rate while an upload holds the return path at the long target.
-const RATE_MEMORY: f64 = 0.998;
 
 /// Measurements of a round. Sizes are in bytes.
 #[derive(Clone, Copy, Debug)]
@@ -94,6 +93,8 @@ struct Target {
 #[derive(Clone, Copy, Debug)]
 struct Limit {
     wanted: f64,
+    /// The same without a probe.
+    fitting: f64,
     /// Falls to `wanted` by half of the acknowledged data. quinn sends no acknowledgements while its window is exceeded, so two
     /// nodes that cut their windows at once would wait for each other.
     falling: f64,
@@ -135,8 +136,8 @@ pub(super) struct QueueLimit {
     downward_rounds: u8,
     /// In bytes per second.
     last_rate: f64,
-    /// The highest rate of two rounds in a row, which fades.
-    former_rate: f64,
+    /// Least RTTs of the last rounds. A probe raises at most two of them.
+    rtts: [Duration; 3],
     limit: Option<Limit>,
     /// The last lift, which may be over.
     lift: Option<Lift>,
@@ -155,13 +156,16 @@ impl QueueLimit {
 
     /// Adapts the limit after a round with enough data for a queue.
     pub(super) fn end_round(&mut self, sample: Sample, now: Instant) {
+        let has_risen = sample.rate() > (1.0 + PROBE_SHARE / 2.0) * self.last_rate;
         self.record(sample);
         let Some(target) = self.target(sample, now) else { return };
         let has_slowed_down = |limit: Limit| sample.least_rtt > limit.least_rtt.max(target.rtt).mul_f64(MARGIN);
         if sample.least_rtt > target.trigger && self.limit.is_none_or(has_slowed_down) {
             return self.start(sample, target);
         }
-        let gain = self.gain(sample, target);
+        let steady_rtt = self.rtts.into_iter().fold(Duration::MAX, Duration::min);
+        let is_tolerated = target.is_long && steady_rtt <= target.trigger;
+        let gain = self.gain(target, is_tolerated && has_risen);
         let Some(limit) = &mut self.limit else { return };
         let is_slow = limit.is_slow(sample, target);
         limit.least_rtt = limit.least_rtt.min(sample.least_rtt);
@@ -173,7 +177,12 @@ impl QueueLimit {
         limit.best_rate = limit.best_rate.max(sample.rate());
         limit.slow_rounds = if is_slow { limit.slow_rounds + 1 } else { 0 };
         let change = target.rtt.div_duration_f64(sample.least_rtt).min(MAX_GROWTH);
-        let fitting = (change * sample.delivered as f64).max(sample.lowest_limit());
+        let mut fitting = (change * sample.delivered as f64).max(sample.lowest_limit());
+        if is_tolerated {
+            let proven = if has_risen { sample.rate() * steady_rtt.as_secs_f64() } else { 0.0 };
+            fitting = fitting.max(limit.fitting).max(proven);
+        }
+        limit.fitting = fitting;
         limit.wanted = (gain * fitting).max(sample.lowest_limit());
         if limit.slow_rounds == SLOW_ROUNDS {
             self.lift(sample, target, now);
@@ -185,8 +194,7 @@ impl QueueLimit {
 
     fn record(&mut self, sample: Sample) {
         self.rounds = self.rounds.wrapping_add(1);
-        let steady_rate = sample.rate().min(self.last_rate);
-        self.former_rate = steady_rate.max(RATE_MEMORY * self.former_rate);
+        self.rtts = [sample.least_rtt, self.rtts[0], self.rtts[1]];
         self.last_rate = sample.rate();
         self.downward_rounds = match self.rounds % DOWNWARD_PROBE_ROUNDS {
             // A limit shows its effect only in the round after the next one.
@@ -211,12 +219,10 @@ impl QueueLimit {
     }
 
     /// Returns the factor for the limit in the next round.
-    fn gain(&self, sample: Sample, target: Target) -> f64 {
-        let has_room = target.is_long && sample.least_rtt < target.trigger;
-        let has_had_more = sample.rate() < (1.0 - PROBE_SHARE) * self.former_rate;
+    fn gain(&self, target: Target, may_have_room: bool) -> f64 {
         if self.downward_rounds > 0 && !target.is_long {
             1.0 - PROBE_SHARE
-        } else if (has_room && has_had_more) || self.rounds.is_multiple_of(UPWARD_PROBE_ROUNDS) {
+        } else if may_have_room || self.rounds.is_multiple_of(UPWARD_PROBE_ROUNDS) {
             1.0 + PROBE_SHARE
         } else {
             1.0
@@ -228,7 +234,8 @@ impl QueueLimit {
         let wanted = (sample.rate() * target.rtt.as_secs_f64()).max(sample.lowest_limit());
         tracing::debug!(target: "distribute::connection", ?rtt, target = ?target.rtt, bytes = wanted as u64, "queue limit starts");
         let falling = sample.delivered as f64;
-        self.limit = Some(Limit { wanted, falling, best_rate: sample.rate(), least_rtt: rtt, slow_rounds: 0 });
+        self.limit =
+            Some(Limit { wanted, fitting: wanted, falling, best_rate: sample.rate(), least_rtt: rtt, slow_rounds: 0 });
     }
 
     fn lift(&mut self, sample: Sample, target: Target, now: Instant) {
@@ -344,13 +351,21 @@ mod tests {
     }
 
     #[test]
-    fn sender_that_has_had_a_higher_rate_exceeds_the_long_target() {
-        for (packets, limit) in [(290, 363), (310, 310)] {
+    fn long_target_lowers_the_limit_only_above_its_trigger() {
+        let limits = [580, 581].map(|rtt| {
             let mut sender = Sender::new(40, false);
-            let limits =
-                [(40, 40), (40, 40), (400, 600), (packets, 400)].map(|(packets, rtt)| sender.round(packets, rtt));
-            assert_eq!(limits[3], Some(limit));
-        }
+            [(300, 600), (200, rtt), (200, rtt)].map(|(packets, rtt)| sender.round(packets, rtt))[2]
+        });
+        assert_eq!(limits, [Some(200), Some(138)]);
+    }
+
+    #[test]
+    fn rise_of_the_rate_raises_the_limit_beyond_the_long_target() {
+        let limits = [224, 228].map(|packets| {
+            let mut sender = Sender::new(40, false);
+            [(300, 600), (200, 500), (packets, 500)].map(|(packets, rtt)| sender.round(packets, rtt))[2]
+        });
+        assert_eq!(limits, [Some(200), Some(285)]);
     }
 
     #[test]
