@@ -246,6 +246,11 @@ impl Forwarder {
     }
 
     async fn send(&mut self, batch: &[Waiting]) -> Result<(), QueueError> {
+        if !self.remaining_delays(batch).is_empty() {
+            // A delay starts when its request arrives, so this one must do the waiting for a gate, a host and the store.
+            let no_change = Command::Release(HoldId(MessageId::random()));
+            self.outbox.requests.ask(&self.section, no_change, self.timeout).await?;
+        }
         let delays = self.remaining_delays(batch);
         let items = Items(batch.iter().map(|waiting| waiting.item.clone()).collect());
         let source = Source::Outbox { hold: self.hold, released: self.released };

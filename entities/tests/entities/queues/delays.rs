@@ -151,18 +151,20 @@ async fn outage_does_not_change_the_order_of_a_key() {
 
 #[tokio::test(start_paused = true)]
 async fn short_outage_neither_extends_a_delay_nor_lets_it_pass() {
-    let cluster = Cluster::new().await;
-    let outbox = LocalOutbox::open(&cluster.seed, MemoryStore::new()).await.unwrap();
-    let started = Instant::now();
-    for (number, delay) in [(2, 20), (1, 0)] {
-        outbox.send(NUMBERS, "k", &number).delay(secs(delay)).await.unwrap();
-        sleep(secs(5)).await;
+    for outage in [3, 14] {
+        let cluster = Cluster::new().await;
+        let outbox = LocalOutbox::open(&cluster.seed, MemoryStore::new()).await.unwrap();
+        let started = Instant::now();
+        outbox.send(NUMBERS, "k", &2).delay(secs(20)).await.unwrap();
+        sleep(secs(1)).await;
+        outbox.send(NUMBERS, "k", &1).await.unwrap();
+        sleep(secs(outage - 1)).await;
+        let host = Member::host(&cluster, 1).await;
+        let runs = Runs::default();
+        runs.work(&host.queues.consumer(NUMBERS, "a"), Duration::ZERO);
+        runs.started(2).await;
+        assert_eq!(seconds_of_starts(&runs, started), [(1, outage), (2, 20)]);
     }
-    let host = Member::host(&cluster, 1).await;
-    let runs = Runs::default();
-    runs.work(&host.queues.consumer(NUMBERS, "a"), Duration::ZERO);
-    runs.started(2).await;
-    assert_eq!(seconds_of_starts(&runs, started), [(1, 10), (2, 20)]);
 }
 
 #[tokio::test(start_paused = true)]
