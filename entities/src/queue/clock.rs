@@ -61,12 +61,12 @@ impl Offsets {
         Self { corrected: offset, last: offset }
     }
 
-    /// Returns the time at which the clock of a section continues. Of the two offsets, it uses the one whose result is
-    /// nearer to the last save.
+    /// Returns the time at which the clock of a section continues. It uses the corrected offset, unless the result
+    /// precedes the last save.
     pub(super) fn resume(&mut self, saved: Millis, system: Millis) -> Millis {
         let corrected = system.saturating_add_signed(self.corrected);
         let last = system.saturating_add_signed(self.last);
-        let time = std::cmp::min_by_key(corrected, last, |time| time.abs_diff(saved)).max(saved);
+        let time = if corrected >= saved { corrected } else { last.max(saved) };
         self.last = difference(time, system);
         time
     }

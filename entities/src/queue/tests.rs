@@ -78,10 +78,12 @@ async fn step_of_a_second_is_noticed_once() {
 
 #[test]
 fn host_with_a_wrong_clock_affects_no_later_host() {
-    // The times of the system at which hosts load and save the section, ten units after each other.
-    for (systems, expected) in
-        [([5000, 10, 5020, 5030], [5000, 5000, 5020, 5030]), ([9000, 10, 20, 30], [9000, 9000, 9010, 9020])]
-    {
+    // The times of the system at which hosts load and save the section, and the times of the section.
+    for (systems, expected) in [
+        ([5000, 10, 5020, 5030], [5000, 5000, 5020, 5030]),
+        ([9000, 10, 20, 30], [9000, 9000, 9010, 9020]),
+        ([130, 10, 110, 120], [130, 130, 230, 240]),
+    ] {
         let mut offsets = Offsets::default();
         let mut time = 0;
         let times = systems.map(|system| {
