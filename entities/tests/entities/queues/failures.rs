@@ -72,3 +72,19 @@ async fn broken_worker_gets_few_jobs_until_it_works_again() {
     drained(&consumer).await;
     assert!(results.all().into_iter().filter(|works| *works).count() >= 100);
 }
+
+#[tokio::test(start_paused = true)]
+async fn retries_pass_over_several_broken_workers() {
+    let (cluster, _host, queues) = start().await;
+    let mut members = Vec::new();
+    for host in 2..=5 {
+        members.push(Member::start(&cluster, host).await);
+    }
+    for broken in &members[1..] {
+        tokio::spawn(broken.queues.consumer(NUMBERS, "a").run(async |_| Err::<(), _>("connection refused")));
+    }
+    let runs = Runs::default();
+    runs.work(&members[0].queues.consumer(NUMBERS, "a"), millis(10));
+    send_all((0..200).map(|number| queues.send(NUMBERS, number % 4, &number))).await;
+    within(secs(30), runs.started(200)).await;
+}

@@ -143,14 +143,16 @@ impl Window {
         waiting.into_iter().map(|(_, position)| position).collect()
     }
 
-    /// Reserves a message for the next suitable worker in turn, because a broken worker is often the fastest one. The
-    /// reservation gets longer with each attempt, until it suffices for a busy worker. Returns false if there is no worker.
+    /// Reserves a message for the next suitable worker in turn, because a broken worker is often the fastest one. Workers
+    /// that keep failing come last. The reservation gets longer with each attempt, until it suffices for a busy worker.
+    /// Returns false if there is no worker.
     pub(super) fn reserve(&mut self, since: Millis, position: Position, now: Millis) -> bool {
         let note = self.note(position);
         let entry = self.entries.get_mut(&position).expect("only entries have a place");
         entry.unsuitable.retain(|id| self.calls.contains_key(id));
         let suitable = self.calls.iter_mut().filter(|(id, _)| !entry.unsuitable.contains(id));
-        let Some((_, next)) = suitable.min_by_key(|(id, _)| **id <= entry.last_call) else { return false };
+        let turn = |id: CallId| (id == entry.last_call, self.failing.keeps_failing(id), id <= entry.last_call);
+        let Some((_, next)) = suitable.min_by_key(|(id, _)| turn(**id)) else { return false };
         next.reserved(note.is_suspect()).messages.insert((since, position));
         // A worker empties itself for such a suspect, which not all of them must do at once.
         let time = if note.crashes >= CRASHES_OF_SUSPECT + 2 { MAX_BACKOFF } else { note.backoff() };

@@ -69,6 +69,10 @@ impl Failing {
         }
     }
 
+    pub(super) fn keeps_failing(&self, call: CallId) -> bool {
+        self.0.get(&call).is_some_and(Streak::is_long)
+    }
+
     /// Returns whether a call gets only retries. `calls` is the number of all connected workers.
     pub(super) fn is_paused(&self, call: CallId, calls: usize) -> bool {
         let has_pause = self.0.get(&call).is_some_and(|streak| streak.paused_until.is_some());
