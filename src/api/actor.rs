@@ -110,7 +110,7 @@ pub trait Actor: Send + Sized + 'static {
     /// Called when the actor ends without a panic: by [`ActorContext::stop`], [`ActorContext::fail`],
     /// [`ActorContext::stop_after`], [`ActorRef::stop`], [`ActorRef::drain`], its [`Supervisor`] or a shutdown of the
     /// node. Also called before a restart. Does nothing by default. At a [shutdown](crate::Node::shutdown), it can still use
-    /// entities, queues, feeds and other nodes. An earlier [drain](crate::Node::drain) has ended the hosts and publishers.
+    /// entities, queues, feeds and other nodes. An earlier [drain](crate::Node::drain) has ended the publishers.
     ///
     /// It is not called after a panic, after [`ActorRef::kill`] or when the runtime shuts down. Use a [`Resource`] for
     /// cleanup that must always run.

@@ -94,8 +94,7 @@ impl Work {
             return Some(self);
         }
         match self {
-            Self::Library if shared.is_drained() => None,
-            Self::Library => (is_local || !shared.lifecycle.is_reopened()).then_some(self),
+            Self::Library => (!shared.is_drained()).then_some(self),
             _ if !is_local || !shared.is_finishing_work() => None,
             _ if !is_cast => Some(Self::Nested),
             // The sender does not wait for a cast, so the shutdown does: with the handlers, or after the actors.

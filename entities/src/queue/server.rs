@@ -28,8 +28,8 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use distribute::__companion::{Duty, serve_until_drained};
-use distribute::Node;
 use distribute::error::RegistryError;
+use distribute::{CallContext, Node};
 use futures_util::future::join_all;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep, timeout_at};
@@ -111,6 +111,11 @@ impl Server {
     fn section(self: &Arc<Self>, key: &str) -> Result<Handle, Failure> {
         let key = SectionKey::parse(key).ok_or_else(|| Failure::invalid("queue"))?;
         let host = self.host.get().ok_or(Failure::MOVED)?;
+        if host.has_returned() && host.is_new_work(key.key().shard(), CallContext::current().as_ref()) {
+            return Err(Failure::Rejected(Rejection::Unavailable(
+                "the last host of queues is shutting down".to_owned(),
+            )));
+        }
         let mut sections = lock(&self.sections);
         let owned = host.own(key.key());
         let is_current = |running: &&Handle| owned.as_ref().is_none_or(|owned| owned.epoch() == running.epoch);

@@ -8,7 +8,7 @@ use std::convert::Infallible;
 use std::future::pending;
 use std::time::Duration;
 
-use distribute::__companion::{Duty, Phase, add_duty};
+use distribute::__companion::{Duty, Phase, add_duty, is_reopened};
 use distribute::{CallContext, Node};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
@@ -102,6 +102,11 @@ impl Shards {
 
     pub(crate) fn takes_work(&self) -> bool {
         *self.takes_work.borrow()
+    }
+
+    /// Returns whether this host runs again after a drain.
+    pub(crate) fn has_returned(&self) -> bool {
+        !self.takes_work() && self.node.upgrade().is_some_and(|node| is_reopened(&node))
     }
 
     /// Returns whether a call is neither from this node nor from a host that stops too. A closing shard has its admissions.

@@ -479,6 +479,26 @@ async fn host_that_has_returned_serves_no_other_node_and_hands_over() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn hosts_that_have_drained_together_serve_the_hooks_of_each_other() {
+    let cluster = Cluster::new().await;
+    let hosts = cluster.hosts(3).await;
+    let all_have_saved = Arc::new(tokio::sync::Barrier::new(hosts.len()));
+    for host in &hosts {
+        let log = host.logs.get("k");
+        let all_have_saved = all_have_saved.clone();
+        let hook = async move {
+            log.append(1).await.unwrap();
+            all_have_saved.wait().await;
+        };
+        host.node.spawn(OnStop(Some(Box::pin(hook)))).await.unwrap();
+    }
+    join_all(hosts.iter().map(|host| host.node.drain().into_future())).await;
+    let shutdowns = hosts.iter().map(|host| host.node.shutdown().into_future());
+    within(secs(3), join_all(shutdowns)).await;
+    assert_eq!(cluster.stored("k").await, Some(vec![1; 3]));
+}
+
+#[tokio::test(start_paused = true)]
 async fn successor_of_a_process_that_exits_after_its_drain_waits_for_no_lease() {
     let cluster = Cluster::new().await;
     let node = all_in_one(&cluster, secs(5)).await;

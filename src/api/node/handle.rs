@@ -245,7 +245,7 @@ impl Node {
     /// Publishers end during the drain, and hosts of entities and queues save and leave, so the process may exit
     /// afterwards. The [`stopping`](crate::Actor::stopping) hooks of actors run only in the later shutdown. If such a
     /// hook needs a host and the cluster has no other one, the host of this node returns for it. That host serves only
-    /// its own node, and hands over as soon as another host appears.
+    /// its own node and other such hosts, and hands over as soon as another host appears.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
