@@ -86,6 +86,28 @@ async fn callers_in_all_zones_agree_on_the_server_of_a_key_and_on_the_next_one()
 }
 
 #[tokio::test(start_paused = true)]
+async fn timeouts_of_one_key_move_no_other_key() {
+    const WORK: distribute::Method<bool, NodeName> = distribute::Method::new("work");
+    let nodes = World::new(1).cluster(3).await;
+    for node in &nodes {
+        let name = node.name().clone();
+        let handler = move |hangs| {
+            let name = name.clone();
+            async move { if hangs { std::future::pending().await } else { name } }
+        };
+        node.handle(WORK, handler).unwrap().join(SMALL).unwrap();
+    }
+    until("the caller knows the servers", || nodes[0].groups().count(SMALL) == 3).await;
+    let call = |key: u32, hangs| nodes[0].call(SMALL, WORK, hangs).key(key).timeout(kit::millis(100)).into_future();
+    let servers = || futures_util::future::try_join_all((0..30).map(|key| call(key, false)));
+    let before = servers().await.unwrap();
+    for _ in 0..5 {
+        call(0, true).await.unwrap_err();
+    }
+    assert_eq!(servers().await.unwrap(), before);
+}
+
+#[tokio::test(start_paused = true)]
 async fn key_selects_one_mailbox_and_passes_the_pool_of_a_dead_node() {
     const POOL: Group<ReplyTo<(usize, u8)>> = Group::new("pool");
     let world = World::new(1);

@@ -54,7 +54,8 @@ use crate::proto::rendezvous::Key;
 /// or leaves, about one key in n moves, and a node that restarts with its name gets its keys back.
 ///
 /// The call goes to the first member in that order, and fails over to the next one. It skips members that are suspected,
-/// have a stalled path, or keep failing. Callers can disagree about that, so two members may serve a key at the same time.
+/// have a stalled path, or keep being unavailable. Callers can disagree about that, so two members may serve a key at the
+/// same time. A member keeps its keys if its handlers fail or hang.
 /// The time for the choice grows with the size of the group. Only the caller needs version 0.1.5.
 ///
 /// ## Zones

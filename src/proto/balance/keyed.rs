@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::hash::Hash;
 use std::time::Instant;
 
-use super::{Balancer, Kind, MethodKey, Rank, Standing};
+use super::{Balancer, Rank, Standing};
 use crate::id::NodeId;
 use crate::proto::rendezvous::Key;
 
@@ -25,12 +25,12 @@ impl Place {
 }
 
 impl<K: Clone + Eq + Hash> Balancer<K> {
-    /// Selects the first member that works. A relay or a single failure concerns only this caller, so it moves no key.
+    /// Selects the first member that responds. A relay or a single failure concerns only this caller, so it moves no key. Nor
+    /// does the ejection of a method, because one slow key would move all other keys of its member.
     pub(crate) fn select_first<'a>(
         &self,
         members: impl Iterator<Item = (Place, &'a K)>,
         standing: impl Fn(&K) -> Standing,
-        method: (MethodKey, Kind),
         now: Instant,
     ) -> Option<&'a K> {
         let mut best: Option<((bool, Place), &K)> = None;
@@ -40,7 +40,8 @@ impl<K: Clone + Eq + Hash> Balancer<K> {
             if !is_better(false) {
                 continue;
             }
-            let is_bad = self.candidate(member, || standing(member), Some(method), now).rank == Rank::Bad;
+            let is_ejected = self.members.get(member).is_some_and(|member| member.ejection.rank(now) == Rank::Bad);
+            let is_bad = is_ejected || standing(member).is_doubtful;
             if is_better(is_bad) {
                 best = Some(((is_bad, place), member));
             }

@@ -33,6 +33,9 @@ const MAX_EXECUTIONS: usize = 3;
 /// Time between two dials of a call that is not idempotent, as between two addresses of a host (RFC 8305).
 const DIAL_PATIENCE: Duration = Duration::from_millis(250);
 
+/// The same for a call with a key, whose first member is better than a faster one. It suffices for a dial overseas.
+const KEYED_PATIENCE: Duration = Duration::from_secs(1);
+
 /// Least time between two dials of a call whose deadline is near.
 const MIN_PATIENCE: Duration = Duration::from_millis(10);
 
@@ -317,7 +320,8 @@ impl<'a, C: Callees> Attempts<'a, C> {
                 racing.push((attempt, reaching));
             }
             let now = Instant::now();
-            let patience = racing.last()?.0.patience(self.plan).min(self.half_time(now) - now).max(MIN_PATIENCE);
+            let patience = racing.last()?.0.patience(self.plan, self.callees.has_key());
+            let patience = patience.min(self.half_time(now) - now).max(MIN_PATIENCE);
             let until = self.start_by.min(now + patience);
             let ended = first_ready(&mut racing);
             match shared.in_runtime(|| timeout_at(until, ended)).await {
@@ -407,10 +411,11 @@ impl<C: Callees> Attempt<'_, C> {
     }
 
     /// Returns the time to reach the callee before another one is tried too.
-    fn patience(&self, plan: Plan) -> Duration {
+    fn patience(&self, plan: Plan, has_key: bool) -> Duration {
         match self.shared.session(C::node(&self.callee).name()).filter(|session| session.is_connected()) {
             Some(session) => MIN_STALL + 2 * session.rtt(),
             None if self.ticket.probes_member => MIN_STALL,
+            None if has_key => KEYED_PATIENCE,
             None if plan.is_idempotent => 2 * MIN_STALL,
             None => DIAL_PATIENCE,
         }

@@ -10,7 +10,7 @@ use crate::api::rpc::destination::Route;
 use crate::id::{MailboxId, NodeId};
 use crate::proto::balance::keyed::Place;
 use crate::proto::balance::zone::ByZone;
-use crate::proto::balance::{Balancer, Kind, MethodKey, Standing};
+use crate::proto::balance::{Balancer, Kind, MethodKey};
 use crate::proto::rendezvous::Key;
 use crate::shared::Shared;
 
@@ -23,6 +23,8 @@ pub(super) trait Callees {
     fn node(callee: &Self::Key) -> &NodeId;
 
     fn name(&self) -> &str;
+
+    fn has_key(&self) -> bool;
 
     /// Returns a callee that was not tried, and the number of all callees.
     fn select(
@@ -50,6 +52,10 @@ impl Callees for Route {
         self.name()
     }
 
+    fn has_key(&self) -> bool {
+        matches!(self, Self::Keyed(..))
+    }
+
     fn select(
         &self,
         shared: &Shared,
@@ -71,7 +77,7 @@ impl Callees for Route {
                 let now = now.into_std();
                 let nodes = group.nodes.iter().filter(|(node, _)| !tried.contains(node));
                 let places = nodes.map(|(node, _)| (Place::new(*key, node, None), node));
-                let selected = balancer.select_first(places, |node| shared.standing(node, now), method, now);
+                let selected = balancer.select_first(places, |node| shared.standing(node, now), now);
                 Some((selected?.clone(), group.nodes.len()))
             }
             Self::Group(group) => {
@@ -116,6 +122,10 @@ impl Callees for Members<'_> {
         self.group
     }
 
+    fn has_key(&self) -> bool {
+        self.key.is_some()
+    }
+
     fn select(
         &self,
         shared: &Shared,
@@ -134,7 +144,7 @@ impl Callees for Members<'_> {
         let is_unreached = |node| tried.iter().any(|other| other.node() == node) && !shared.is_reached(node, false);
         let members = members.filter(|member| !tried.contains(member) && !is_unreached(member.node()));
         let places = members.map(|member| (Place::new(key, member.node(), Some(member.serial())), member));
-        let standing = |member: &MailboxId| Standing { load: 0, streams: 0, ..shared.standing(member.node(), now) };
-        Some((balancer.select_first(places, standing, method, now)?.clone(), group.members.len()))
+        let standing = |member: &MailboxId| shared.standing(member.node(), now);
+        Some((balancer.select_first(places, standing, now)?.clone(), group.members.len()))
     }
 }
