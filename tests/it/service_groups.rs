@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use distribute::error::RegistryError;
+use distribute::error::{RegistryError, SendError};
 use distribute::rpc::{ServiceHandle, StreamSender};
 use distribute::{Group, Node, NodeName, ReplyTo, Retry};
 use kit::{World, until};
@@ -174,15 +174,36 @@ async fn gather_returns_the_result_of_each_server() {
     let world = World::new(1);
     let nodes = world.cluster(3).await;
     let model = ModelClient::new(&nodes[0], BIG);
-    assert_eq!(model.server().gather().await, []);
-    for node in &nodes {
+    assert_eq!(model.server().gather().await, Err(SendError::NotFound("big".to_owned()).into()));
+    let (patient, _) = tokio::join!(biased; model.server().retry(Retry::new()).gather(), serve(&nodes[0]));
+    assert_eq!(patient.unwrap().len(), 1);
+    for node in &nodes[1..] {
         serve(node).await;
     }
     until("the caller knows the servers", || nodes[0].groups().count(BIG) == 3).await;
     world.network.kill(kit::ip(3));
-    let results = tokio::spawn(model.server().timeout(kit::millis(100)).gather()).await.unwrap();
+    let results = tokio::spawn(model.server().timeout(kit::millis(100)).gather()).await.unwrap().unwrap();
     assert!(results.iter().map(|(node, _)| node).eq(nodes.iter().map(Node::name)));
     assert_eq!(Vec::from_iter(results.iter().map(|(node, result)| result.as_ref() == Ok(node))), [true, true, false]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn gather_with_retries_leaves_a_handler_time_for_its_response() {
+    const COUNT: distribute::Method<(), usize> = distribute::Method::new("count");
+    let world = World::new(1);
+    let nodes = world.cluster(2).await;
+    for node in &nodes {
+        serve(node).await;
+    }
+    until("the caller knows the servers", || nodes[0].groups().count(BIG) == 2).await;
+    let model = ModelClient::new(&nodes[0], BIG);
+    let count = move |()| {
+        let results = model.server().idempotent().retry(Retry::new()).gather();
+        async move { results.await.unwrap().iter().filter(|(_, result)| result.is_ok()).count() }
+    };
+    nodes[0].handle(COUNT, count).unwrap();
+    world.network.kill(kit::ip(2));
+    assert_eq!(nodes[0].call(nodes[0].name(), COUNT, ()).timeout(kit::secs(1)).await, Ok(1));
 }
 
 #[tokio::test(start_paused = true)]

@@ -154,20 +154,23 @@ impl<Q: Send + 'static, R: Send + 'static> IntoFuture for Call<Q, R> {
 
 impl<Q: Send + 'static, R: Send + 'static> Call<Q, R> {
     /// Calls all nodes of the group at once, like a [`Multicall`](crate::rpc::Multicall). Returns the result of each node, in
-    /// the order of their names. The list is empty if this node knows no member, and a guest knows none.
+    /// the order of their names.
     ///
     /// No call fails over, and a [`retry`](Self::retry) repeats the call to the same node. If the destination is a node or a
-    /// name, the list has only that node or the owner.
+    /// name, the list has only that node or the owner. In a handler, all attempts end before the deadline of its call.
+    ///
+    /// # Errors
+    /// [`SendError::NotFound`] if this node knows no member, also after the retries. A guest never knows any.
     ///
     /// # Cancel safety
     /// If the future is dropped, all calls without a response are cancelled.
     #[doc(alias = "broadcast")]
-    pub async fn gather(self) -> Vec<(NodeName, Result<R, CallError>)> {
+    pub async fn gather(self) -> Result<Vec<(NodeName, Result<R, CallError>)>, CallError> {
         let Self { raw, coders, request } = self;
-        let callees = raw.all_callees();
+        let callees = raw.find_all_callees().await?;
         let targets = callees.iter().cloned().map(Route::Node).collect();
         let results = cooperative(raw.call_each(targets, encode_request(&coders, request, false), coders.1)).await;
-        callees.iter().map(|callee| callee.name().clone()).zip(results).collect()
+        Ok(callees.iter().map(|callee| callee.name().clone()).zip(results).collect())
     }
 
     /// Sends the request without waiting for a response. Returns when the request is accepted.

@@ -1,15 +1,17 @@
 //! Calls to several nodes.
 
 use std::fmt;
-use std::future::{Future, IntoFuture};
+use std::future::{Future, IntoFuture, ready};
 use std::pin::Pin;
 use std::time::Duration;
 
 use tokio::task::JoinSet;
 use tokio::task::coop::cooperative;
+use tokio::time::timeout;
 
 use super::call::encode_request;
 use super::outcome::Response;
+use super::retries::with_retries;
 use super::span::ClientSpan;
 use super::unary::{Encoded, RawCall};
 use crate::api::message::coder::Coder;
@@ -17,7 +19,8 @@ use crate::api::message::types::Message;
 use crate::api::partial_timeout::collect_timeout;
 use crate::api::rpc::CallParts;
 use crate::api::rpc::destination::{Route, Target};
-use crate::error::CallError;
+use crate::config::LONGEST;
+use crate::error::{CallError, SendError};
 use crate::trace::TraceContext;
 
 /// A call to several nodes, created by [`Node::multicall`](crate::Node::multicall). It is made when it is awaited.
@@ -101,17 +104,24 @@ impl<Q: Message, R: Message> Multicall<Q, R> {
 
 impl RawCall {
     /// Returns the nodes among which this call would select, in the order of their names.
-    pub(super) fn all_callees(&self) -> Vec<Target> {
-        match &self.to {
-            Route::Node(target) => vec![target.clone()],
-            Route::Owner(name) => {
-                Vec::from_iter(self.shared.owner_of("", name).map(|it| Target::Id(it.node().clone())))
-            }
+    pub(super) async fn find_all_callees(&self) -> Result<Vec<Target>, CallError> {
+        let find = || ready(self.all_callees().ok_or_else(|| SendError::NotFound(self.to.name().to_owned()).into()));
+        let Some(retry) = self.retry else { return find().await };
+        let retry = retry.within(collect_timeout(&self.shared, LONGEST));
+        with_retries(&self.shared, retry, false, find).await
+    }
+
+    /// Returns names, so that a retry reaches a node that has restarted.
+    fn all_callees(&self) -> Option<Vec<Target>> {
+        let mut names = match &self.to {
+            Route::Node(target) => return Some(vec![target.clone()]),
+            Route::Owner(name) => vec![self.shared.owner_of("", name)?.node().name().clone()],
             Route::Group(group) | Route::Keyed(group, _) => {
-                let Some(group) = self.shared.callees_in("", group) else { return Vec::new() };
-                group.nodes.iter().map(|(node, _)| Target::Id(node.clone())).collect()
+                self.shared.callees_in("", group)?.nodes.iter().map(|(node, _)| node.name().clone()).collect()
             }
-        }
+        };
+        names.dedup();
+        (!names.is_empty()).then(|| names.into_iter().map(Target::Name).collect())
     }
 
     /// Makes this call to each of the targets, instead of its own destination.
@@ -123,6 +133,7 @@ impl RawCall {
     ) -> Vec<Result<R, CallError>> {
         let Self { shared, method, mut options, retry, .. } = self;
         options.set_timeout(collect_timeout(&shared, options.timeout));
+        let time_for_retries = collect_timeout(&shared, LONGEST);
         let started = options.start();
         let mut responses: Vec<_> = targets.iter().map(|_| Err(CallError::Cancelled)).collect();
         let mut calls = JoinSet::new();
@@ -134,7 +145,10 @@ impl RawCall {
             let call = async move {
                 let mut response = Response::new(coder);
                 let attempts = match (retry, request) {
-                    (Some(retry), Ok(request)) => call.repeat(request, started.trace, retry, &response),
+                    (Some(retry), Ok(request)) => {
+                        let attempts = timeout(time_for_retries, call.repeat(request, started.trace, retry, &response));
+                        Box::pin(async move { attempts.await.unwrap_or(Err(CallError::Timeout(time_for_retries))) })
+                    }
                     (_, request) => call.call(request, started, &response),
                 };
                 let result = ClientSpan::around(span, attempts).await;
