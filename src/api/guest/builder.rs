@@ -15,6 +15,7 @@ use crate::api::node::builder::NodeBuilder;
 use crate::api::node::handle::Node;
 use crate::config::Config;
 use crate::error::{IdentityError, StartError};
+use crate::event_log::target;
 use crate::id::IntoNodeName;
 use crate::identity::Cookie;
 use crate::proto::guest::quotas::Rate;
@@ -134,9 +135,11 @@ impl GateBuilder {
     /// }
     /// ```
     ///
-    /// A gate has one such file, so a second call replaces it.
+    /// A gate has one such file, so a second call replaces it and logs a warning.
     pub fn revocation_file(mut self, path: impl Into<PathBuf>) -> Self {
-        self.revocation_file = Some(path.into());
+        if self.revocation_file.replace(path.into()).is_some() {
+            tracing::warn!(target: target::TRUST, "second revocation file replaces the first one");
+        }
         self
     }
 

@@ -156,6 +156,8 @@ pub const MAX_SCOPES: usize = 64;
 impl NodeBuilder {
     /// Sets the cookie that all nodes of the cluster share. [`Node::builder`] requires either a cookie or an
     /// [`identity`](Self::identity).
+    ///
+    /// Replaces earlier credentials, including certificates. To require both, use [`Identity::with_cookie`].
     pub fn cookie(self, cookie: Cookie) -> Self {
         self.identity(Identity::cookie(cookie))
     }
