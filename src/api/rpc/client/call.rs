@@ -175,6 +175,9 @@ impl<Q: Send + 'static, R: Send + 'static> Call<Q, R> {
 
     /// Sends the request without waiting for a response. Returns when the request is accepted.
     ///
+    /// A later call to the same node starts after it, if both requests have at most 4 KiB and the connection has one
+    /// [call stream](crate::config::QuicConfig::call_streams).
+    ///
     /// The request is delivered at most once, and may be lost if the session ends. The caller is not notified of
     /// failures. An unknown method, an overloaded node and a panic of the handler are only counted by the callee, in
     /// [`CallStats::failed_casts`](crate::stats::CallStats::failed_casts). The handler continues when the session with
