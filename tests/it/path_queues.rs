@@ -10,7 +10,7 @@ use distribute::{Config, Message, Node, ReplyTo};
 use kit::transfer::{Load, Transfer, call_for, path};
 use kit::{World, ip, millis, secs};
 use serde::{Deserialize, Serialize};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, sleep_until};
 
 /// Returns a path of 5 Mbit/s, whose queue holds 640 ms.
 fn deep_path(rtt: u64) -> Conditions {
@@ -34,30 +34,54 @@ fn median(sorted: &[Duration]) -> Duration {
     sorted[sorted.len() / 2]
 }
 
-/// Returns the bytes of a download in the first 40 s of an upload, on a line with 10 Mbit/s down and 0.5 up.
-async fn download_beside_upload(control: CongestionControl, shares_connection: bool) -> u64 {
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Upload {
+    Later,
+    Earlier,
+    OnAnotherConnection,
+    BesideCalls,
+}
+
+/// Returns the bytes of a download in its first 40 s beside an upload, on a line with 10 Mbit/s down and 0.5 up.
+async fn download_beside(case: Upload, control: CongestionControl) -> u64 {
     let down = path(10, millis(40));
     let world = world(&down);
     world.network.set_conditions_between(ip(2), ip(1), down.bandwidth(62_500).queue(64 * 1024));
     let (server, home) = pair(&world, 1, control).await;
-    let other = if shares_connection { (server.clone(), home.clone()) } else { pair(&world, 2, control).await };
-    let mut download = Transfer::start(&server, &home, Load::Stream);
-    sleep(secs(1)).await;
-    let mut upload = Transfer::start(&other.1, &other.0, Load::Messages(8 * 1024));
+    let other = match case {
+        Upload::OnAnotherConnection => pair(&world, 2, control).await,
+        _ => (server.clone(), home.clone()),
+    };
+    let start_download = || Transfer::start(&server, &home, Load::Stream);
+    let start_upload = || Transfer::start(&other.1, &other.0, Load::Messages(8 * 1024));
+    let (mut download, mut upload);
+    if case == Upload::Earlier {
+        upload = start_upload();
+        sleep(secs(10)).await;
+        download = start_download();
+    } else {
+        download = start_download();
+        sleep(secs(1)).await;
+        upload = start_upload();
+    }
     let before = download.received();
-    sleep(secs(40)).await;
+    let end = Instant::now() + secs(40);
+    if case == Upload::BesideCalls {
+        call_for(&home, &server, secs(38)).await;
+    }
+    sleep_until(end).await;
     assert!(upload.received() > 40 * 62_500 / 2, "{control:?}: the upload has less than half of its direction");
     download.received() - before
 }
 
 #[tokio::test(start_paused = true)]
 async fn queue_of_an_upload_does_not_starve_a_download() {
-    for shares_connection in [true, false] {
-        let default = download_beside_upload(CongestionControl::default(), shares_connection).await;
-        let cubic = download_beside_upload(CongestionControl::Cubic, shares_connection).await;
+    for case in [Upload::Later, Upload::Earlier, Upload::OnAnotherConnection, Upload::BesideCalls] {
+        let default = download_beside(case, CongestionControl::default()).await;
+        let cubic = download_beside(case, CongestionControl::Cubic).await;
         let ratio = default as f64 / cubic as f64;
-        kit::print_measurement(format!("{ratio:.2} of the download with plain CUBIC"));
-        assert!(ratio > 0.6, "{ratio}");
+        kit::print_measurement(format!("{case:?}: {ratio:.2} of the download with plain CUBIC"));
+        assert!(ratio > 0.6, "{case:?}: {ratio}");
     }
 }
 
@@ -134,19 +158,6 @@ async fn calls_to_a_mailbox_get_a_short_queue_beside_a_transfer_in_either_direct
         calls.sort_unstable();
         assert!(median(&calls) < millis(90), "{:?}", median(&calls));
     }
-}
-
-#[tokio::test(start_paused = true)]
-async fn download_gets_its_rate_beside_an_earlier_upload() {
-    let down = path(5, millis(40));
-    let world = world(&down);
-    world.network.set_conditions_between(ip(2), ip(1), down.bandwidth(62_500).queue(64 * 1024));
-    let (server, home) = world.pair().await;
-    let _upload = Transfer::start(&home, &server, Load::Messages(8 * 1024));
-    sleep(secs(10)).await;
-    let mut download = Transfer::start(&server, &home, Load::Stream);
-    sleep(secs(40)).await;
-    assert!(download.received() > 40 * 625_000 / 2, "{}", download.received());
 }
 
 #[tokio::test(start_paused = true)]

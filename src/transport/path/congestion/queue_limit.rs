@@ -176,7 +176,9 @@ impl QueueLimit {
         }
         limit.best_rate = limit.best_rate.max(sample.rate());
         limit.slow_rounds = if is_slow { limit.slow_rounds + 1 } else { 0 };
-        let change = target.rtt.div_duration_f64(sample.least_rtt).min(MAX_GROWTH);
+        // If both sides send, acknowledgements come in bursts, and the least RTT hides much of a long queue.
+        let rtt = if target.is_long { sample.duration.max(sample.least_rtt) } else { sample.least_rtt };
+        let change = target.rtt.div_duration_f64(rtt).min(MAX_GROWTH);
         let mut fitting = (change * sample.delivered as f64).max(sample.lowest_limit());
         if is_tolerated {
             let proven = if has_risen { sample.rate() * steady_rtt.as_secs_f64() } else { 0.0 };
@@ -249,7 +251,8 @@ impl QueueLimit {
         let limit = self.limit.take().expect("only a limit is lifted");
         self.base_rtt = self.base_rtt.max(limit.least_rtt);
         if !target.is_long {
-            self.limit = Some(Limit { slow_rounds: 0, ..limit });
+            let fitting = limit.wanted.max(limit.best_rate * sample.long_target().as_secs_f64());
+            self.limit = Some(Limit { wanted: fitting, fitting, slow_rounds: 0, ..limit });
         }
     }
 }
@@ -415,7 +418,7 @@ mod tests {
     fn lift_of_the_short_target_leaves_the_long_one() {
         let mut sender = Sender::new(40, true);
         sender.fail(200);
-        assert_eq!(sender.round(50, 100), Some(125), "twice the data, and an upward probe");
+        assert_eq!(sender.round(50, 100), Some(800), "the best rate for the time of the long target");
         sender.fail(600);
         assert_eq!(sender.round(400, 2000), None);
     }
