@@ -32,7 +32,7 @@ use distribute::error::RegistryError;
 use distribute::{CallContext, Node};
 use futures_util::future::join_all;
 use tokio::sync::{mpsc, oneshot, watch};
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{sleep, timeout, timeout_at};
 
 pub use self::hosting::QueueHosting;
 use self::reach::Reach;
@@ -49,6 +49,7 @@ use crate::error::StoreError;
 use crate::lock;
 use crate::protocol::Rejection;
 use crate::shards::{Epochs, Shards, ShardsSlot, WarningLimit};
+use crate::stats::HostStatus;
 use crate::store::{BATCH_SIZE, KeyScan};
 
 /// Maximum number of sections in the memory of one host. At the limit, the unused ones end.
@@ -156,18 +157,25 @@ impl Server {
         let deadline = duty.due().await;
         let _ = timeout_at(deadline, workers.ended()).await;
         host.stop_taking_work();
-        let move_by = deadline.min(Instant::now() + host.move_timeout());
-        self.wait_while(|section| section.end_deliveries() > 0, move_by).await;
-        // These workers cannot report to a host that starts later. A section that moves ends the wait.
-        self.wait_while(Shared::has_last_jobs, deadline).await;
+        let _ = timeout_at(deadline, self.await_jobs_of_others(host)).await;
     }
 
-    async fn wait_while(&self, is_busy: fn(&Shared) -> bool, deadline: Instant) {
-        let finished = self.all_sections().into_iter().map(|section| async move {
-            let mut changed = section.changed.subscribe();
-            while is_busy(&section) && changed.changed().await.is_ok() {}
-        });
-        let _ = timeout_at(deadline, join_all(finished)).await;
+    /// Waits longer for the workers that shut down too, because they cannot report to a host that starts later.
+    async fn await_jobs_of_others(&self, host: &Shards) {
+        loop {
+            let mut busy = self.all_sections();
+            busy.retain(|section| section.end_deliveries() > 0);
+            let ended = join_all(busy.iter().map(|section| section.wait_while(|it| it.end_deliveries() > 0)));
+            let _ = timeout(host.move_timeout(), ended).await;
+            join_all(busy.iter().map(|section| section.wait_while(Shared::has_last_jobs))).await;
+            if busy.iter().any(|section| !section.is_loaded()) && !has_successor(host) {
+                // The section has closed for a host that has stopped too, so it returns with its workers.
+                sleep(host.move_timeout()).await;
+            }
+            if !self.all_sections().iter().any(|section| section.has_last_jobs()) {
+                return;
+            }
+        }
     }
 
     fn all_sections(&self) -> Vec<Arc<Shared>> {
@@ -241,6 +249,11 @@ impl Handle {
             |_| Rejection::Interrupted("the queue has moved to another host, or was loaded again".to_owned());
         response.await.map_err(interrupted).map_err(Failure::Rejected)?
     }
+}
+
+fn has_successor(host: &Shards) -> bool {
+    let stats = host.stats();
+    stats.hosts.iter().any(|other| other.node != stats.node && other.status == HostStatus::Active)
 }
 
 fn check_command(section: &SectionKey, command: &Command) -> Result<(), Failure> {

@@ -77,6 +77,15 @@ impl Shared {
         running.unwrap_or(0)
     }
 
+    pub(super) fn is_loaded(&self) -> bool {
+        lock(&self.loaded).is_some()
+    }
+
+    pub(super) async fn wait_while(&self, is_busy: fn(&Self) -> bool) {
+        let mut changed = self.changed.subscribe();
+        while is_busy(self) && changed.changed().await.is_ok() {}
+    }
+
     pub(super) fn has_last_jobs(&self) -> bool {
         self.with(|section, _| section.windows.values().any(Window::has_last_jobs)) == Some(true)
     }

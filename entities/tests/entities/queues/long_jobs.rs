@@ -352,3 +352,21 @@ async fn last_host_waits_within_its_timeout_for_a_worker_that_stops_with_it() {
         assert_eq!(backlog, if duration == 60 { 0 } else { 16 }, "{count} hosts with {limit} s");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn host_waits_for_a_stopping_worker_although_its_successor_has_stopped_first() {
+    let (cluster, host, queues) = start().await;
+    let worker = Member::start(&cluster, 3).await;
+    send_numbers(&queues, 16).await;
+    let runs = Runs::default();
+    runs.work(&worker.queues.consumer(NUMBERS, "a"), secs(10));
+    runs.started(16).await;
+    let successor = Member::host(&cluster, 2).await;
+    let stop = async |member: Member, delay| {
+        sleep(millis(delay)).await;
+        member.node.shutdown().timeout(secs(70)).await;
+    };
+    tokio::join!(biased; stop(host, 0), stop(successor, 1), stop(worker, 0));
+    let _next = Member::host(&cluster, 4).await;
+    assert_eq!(queues.consumer(NUMBERS, "a").stats().await.unwrap().unwrap().backlog, 0);
+}
