@@ -57,8 +57,8 @@ const LEAVE_TIMEOUT: Duration = Duration::from_secs(1);
 ///
 /// # Detection of killed processes
 /// A member that stops responding is suspected first, and is declared dead at the end of the suspicion. In a small
-/// cluster with the default settings, that is about 6 s after the failure. Probes wait for several round trips, so it
-/// takes longer while transfers fill a long queue on a slow path.
+/// cluster with the default settings, that is about 6 s after the failure. A probe also waits for the queue of a slow
+/// path, which can add 1 to 4 s during a transfer.
 ///
 /// A killed process is usually detected sooner, because its host responds to a datagram for a closed port with the ICMP
 /// message "port unreachable". Nodes on Linux receive these reports for their own packets. The members then probe the

@@ -153,9 +153,11 @@ pub(crate) struct Profile {
 }
 
 /// Properties of the network path to a peer.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct PathInfo {
     pub(crate) rtt: Duration,
+    /// The part of `rtt` that exceeds the least round trip, mostly because transfers fill a queue.
+    pub(crate) queueing: Duration,
     /// Current maximum size of a datagram to the peer, in bytes.
     pub(crate) max_datagram: usize,
 }

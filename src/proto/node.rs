@@ -216,7 +216,7 @@ impl Node {
         let call_backs = CallBacks::new(&id, !profile.flags.not_dialable).with_connect_timeout(connect_timeout);
         let punching = HolePunching::new(name.clone(), hole_punching);
         let membership = Membership::new(id, profile, params, rng.u64(..), now);
-        let path = PathInfo { rtt: Duration::ZERO, max_datagram: 0 };
+        let path = PathInfo::default();
         let mut node = Self {
             name,
             sessions,

@@ -158,7 +158,6 @@ impl NodeInbox {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
 
     use super::*;
     use crate::id::NodeName;
@@ -170,7 +169,7 @@ mod tests {
     #[tokio::test]
     async fn full_packet_queue_blocks_only_its_connection() {
         let (arrivals, mut inbox) = arrivals();
-        let path = || PathInfo { rtt: Duration::ZERO, max_datagram: 0 };
+        let path = PathInfo::default;
         let [one, other] = ["a@h", "b@h"].map(|name| NodeId::new(NodeName::parse(name).unwrap(), 1));
         let (one, other) = (arrivals.node_inbox(one, SessionId(1)), arrivals.node_inbox(other, SessionId(2)));
         for n in 0..WAITING_PER_CONNECTION {
@@ -196,7 +195,7 @@ mod tests {
     #[tokio::test]
     async fn directory_frames_and_packets_have_separate_limits() {
         let (arrivals, mut inbox) = arrivals();
-        let path = || PathInfo { rtt: Duration::ZERO, max_datagram: 0 };
+        let path = PathInfo::default;
         let node = |n: u64| NodeId::new(NodeName::parse("a@h").unwrap(), n);
         let (one, other) = (arrivals.node_inbox(node(1), SessionId(1)), arrivals.node_inbox(node(2), SessionId(2)));
         let mut context = std::task::Context::from_waker(std::task::Waker::noop());
@@ -243,7 +242,7 @@ mod tests {
     #[tokio::test]
     async fn directory_frames_take_at_most_half_of_node_queue() {
         let (arrivals, mut inbox) = arrivals();
-        let path = || PathInfo { rtt: Duration::ZERO, max_datagram: 0 };
+        let path = PathInfo::default;
         let mut doorways = Vec::new();
         let mut context = std::task::Context::from_waker(std::task::Waker::noop());
         let mut sent = 0;

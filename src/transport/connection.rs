@@ -77,6 +77,8 @@ pub(crate) enum DatagramError {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Path {
     pub(crate) rtt: Duration,
+    /// Least round trip that the connection has had.
+    pub(crate) min_rtt: Duration,
     /// Current maximum size of a datagram, or 0 if the peer accepts none.
     pub(crate) max_datagram: usize,
     /// Maximum size of a UDP payload that QUIC has found, in bytes.
@@ -145,11 +147,12 @@ impl Connection {
 
     /// Returns whether the path has lost all or most of the data for the time of [`Grade::Failed`].
     pub(crate) fn has_failed(&self, now: Instant) -> bool {
+        let rtt = self.path().rtt;
         let acks = lock(&self.congestion.acks);
-        let silence = acks.silent_since().map(|since| now.saturating_duration_since(since));
-        let failure = silence.max(acks.losses.duration());
-        drop(acks);
-        failure.is_some_and(|failure| failure >= Grade::Failed.after(self.path().rtt))
+        // A queue of this connection counts half. Its packets are acknowledged one after the other, unless the peer sends too.
+        let longest_silence = Grade::Failed.after((rtt + acks.base_rtt.unwrap_or(rtt)) / 2);
+        let is_silent = acks.silent_since().is_some_and(|since| since + longest_silence <= now);
+        is_silent || acks.losses.duration().is_some_and(|duration| duration >= Grade::Failed.after(rtt))
     }
 
     /// Waits for a loss that extends the [failure](Self::has_failed).
@@ -398,6 +401,7 @@ impl Connection {
         let stats = self.connection.stats();
         Path {
             rtt: stats.path.rtt,
+            min_rtt: stats.path.min_rtt,
             max_datagram: self.max_datagram_size(),
             mtu: stats.path.current_mtu,
             packets_sent: stats.path.sent_packets,

@@ -87,6 +87,58 @@ async fn transfers_of_members_resume_within_a_second() {
     assert!(late.is_empty(), "\n{}\n", late.join("\n"));
 }
 
+/// Paths whose queue would hold a second or more.
+#[cfg(feature = "slow")]
+fn deep_paths() -> [Conditions; 2] {
+    [slow_path().queue(256 << 10), slow_path().bandwidth(16_000).queue(64 << 10)]
+}
+
+#[tokio::test(start_paused = true)]
+#[cfg(feature = "slow")]
+async fn upload_hardly_delays_the_detection_of_a_crash() {
+    for path in deep_paths() {
+        let world = world(1, &path);
+        let nodes = world.cluster(2).await;
+        let _upload = Transfer::start(&nodes[0], &nodes[1], SMALL);
+        sleep(secs(12)).await;
+        world.network.kill(ip(2));
+        sleep(secs(7)).await;
+        let member = nodes[0].membership().member(nodes[1].name());
+        assert!(member.is_none_or(|member| !member.state.is_live()), "{path:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+#[cfg(feature = "slow")]
+async fn upload_moves_to_a_relay_despite_its_queue() {
+    for (path, limit) in deep_paths().into_iter().zip([secs(3), secs(7)]) {
+        let world = World::with_fallback(1);
+        world.network.set_conditions(path.clone());
+        let nodes = world.cluster(3).await;
+        let mut upload = Transfer::start(&nodes[1], &nodes[2], SMALL);
+        sleep(secs(12)).await;
+        world.network.cut(ip(2), ip(3));
+        sleep(secs(1)).await;
+        let before = upload.received();
+        sleep(limit - secs(1)).await;
+        assert!(upload.received() > before, "{path:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+#[cfg(feature = "slow")]
+async fn transfers_in_both_directions_cause_no_suspicion() {
+    for seed in 0..3 {
+        let world = World::with_fallback(seed);
+        let nodes = world.cluster(3).await;
+        world.network.set_conditions(path(1, millis(100)).bandwidth(16_000).queue(64 << 10));
+        let _transfers =
+            [(1, 2), (2, 1)].map(|(from, to)| Transfer::start(&nodes[from], &nodes[to], Load::Messages(8192)));
+        sleep(secs(60)).await;
+        assert!(nodes.iter().all(|node| node.stats().membership.suspicions == 0), "seed {seed}");
+    }
+}
+
 /// As between the nodes of a large cluster that are no neighbours. Only the liveness timeout limits such an outage.
 #[tokio::test(start_paused = true)]
 #[cfg(feature = "slow")]

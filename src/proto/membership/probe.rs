@@ -128,8 +128,10 @@ impl Membership {
         let Some(record) = self.table.get(target).filter(|record| record.is_live()) else { return };
         let short = record.identity.short;
         let incarnation = record.incarnation;
-        let rtt = self.peer(target).map_or(Duration::ZERO, |peer| peer.path.rtt);
-        let timeout = self.params.probe_timeout.max(3 * rtt) * self.scale();
+        let path = self.peer(target).map(|peer| peer.path).unwrap_or_default();
+        // A queue counts only twice, because it delays the detection of a crash. With less, a path that slows down causes deaths.
+        let round_trips = 3 * path.rtt - path.queueing;
+        let timeout = self.params.probe_timeout.max(round_trips) * self.scale();
         let interval = self.params.probe_interval * self.scale();
         self.counters.probes += 1;
         let mut probe = Probe {

@@ -26,7 +26,8 @@ const fn millis(millis: u64) -> Duration {
     Duration::from_millis(millis)
 }
 
-pub(super) const PATH: PathInfo = PathInfo { rtt: Duration::from_millis(1), max_datagram: 1162 };
+pub(super) const PATH: PathInfo =
+    PathInfo { rtt: Duration::from_millis(1), queueing: Duration::ZERO, max_datagram: 1162 };
 
 pub(super) fn params() -> Params {
     Params {

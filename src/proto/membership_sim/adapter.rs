@@ -148,7 +148,7 @@ fn sim_member(member: &Member) -> MemberStatus {
 }
 
 fn path_info(path: SimPath) -> PathInfo {
-    PathInfo { rtt: path.rtt, max_datagram: path.max_datagram }
+    PathInfo { rtt: path.rtt, queueing: Duration::ZERO, max_datagram: path.max_datagram }
 }
 
 impl Machine for MembershipMachine {
@@ -162,7 +162,7 @@ impl Machine for MembershipMachine {
 
     fn template(setup: &Setup, nodes: u32, now: Instant) -> Self {
         let mut template = Self::new(setup, Id { node: 0, generation: FIRST_GENERATION }, 0, now);
-        let path = PathInfo { rtt: Duration::from_millis(1), max_datagram: 1_162 };
+        let path = PathInfo { rtt: Duration::from_millis(1), queueing: Duration::ZERO, max_datagram: 1_162 };
         for node in 1..nodes {
             let peer = template.id(Id { node, generation: FIRST_GENERATION });
             let flags = template.flags(node);

@@ -9,7 +9,7 @@ use crate::proto::{registry, replication};
 use crate::wire::membership::{MemberInfo, SwimFrame};
 use crate::wire::{Capabilities, Purpose};
 
-const PATH: PathInfo = PathInfo { rtt: Duration::from_millis(1), max_datagram: 1162 };
+const PATH: PathInfo = PathInfo { rtt: Duration::from_millis(1), queueing: Duration::ZERO, max_datagram: 1162 };
 
 /// A node under test and the current time.
 struct Side {

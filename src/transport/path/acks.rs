@@ -59,6 +59,8 @@ pub(crate) struct Acks {
     unacknowledged: Option<(Instant, Instant)>,
     pinged: Option<Instant>,
     pub(crate) losses: Losses,
+    /// Round trip of the present path without a queue of this connection.
+    pub(crate) base_rtt: Option<Duration>,
 }
 
 impl Acks {

@@ -295,11 +295,11 @@ impl Controller for Cubic {
         self.in_flight = in_flight;
         match self.batch.take() {
             Some(ack) => {
+                self.on_rtt(now.saturating_duration_since(ack.sent));
                 let mut acks = lock(&self.shared.acks);
                 acks.on_ack(ack, in_flight);
                 acks.losses.on_acknowledged(std::mem::take(&mut self.batch_size), in_flight);
-                drop(acks);
-                self.on_rtt(now.saturating_duration_since(ack.sent));
+                acks.base_rtt = Some(self.min_rtt);
             }
             None if in_flight == 0 => lock(&self.shared.acks).on_nothing_in_flight(),
             None => {}
