@@ -175,3 +175,12 @@ async fn transfer_keeps_its_rate_on_a_route_that_becomes_longer_than_the_long_ta
         assert!(share > 0.75, "{share} at {rtt} ms");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn calls_recover_after_the_route_has_grown_beyond_the_long_target() {
+    let path = |rtt| path(1, millis(rtt)).queue(400_000);
+    for rtt in [600, 800] {
+        let calls = calls_after(&[(path(20), 10), (path(rtt), 60), (path(rtt), 40)]).await;
+        assert!(calls < millis(rtt * 5 / 4), "{rtt} ms: {calls:?}");
+    }
+}

@@ -163,7 +163,7 @@ impl QueueLimit {
         if sample.least_rtt > target.trigger && self.limit.is_none_or(has_slowed_down) {
             return self.start(sample, target);
         }
-        let steady_rtt = self.rtts.into_iter().fold(Duration::MAX, Duration::min);
+        let steady_rtt = self.steady_rtt();
         let is_tolerated = target.is_long && steady_rtt <= target.trigger;
         let gain = self.gain(target, is_tolerated && has_risen);
         let Some(limit) = &mut self.limit else { return };
@@ -207,6 +207,10 @@ impl QueueLimit {
         self.base_rtt = self.base_rtt.min(sample.least_rtt).max(sample.min_rtt);
     }
 
+    fn steady_rtt(&self) -> Duration {
+        self.rtts.into_iter().fold(Duration::MAX, Duration::min)
+    }
+
     /// Returns `None` while both targets are lifted.
     fn target(&self, sample: Sample, now: Instant) -> Option<Target> {
         let lift = self.lift.filter(|lift| now < lift.until);
@@ -215,7 +219,9 @@ impl QueueLimit {
         }
         let short = self.base_rtt + MIN_QUEUE.max(self.base_rtt / QUEUE_DIVISOR);
         let long = sample.long_target();
-        let is_long = !sample.has_calls || lift.is_some() || short >= long;
+        // If the route has grown beyond the long target, only the short one can hold.
+        let has_long_failed = self.lift.is_some_and(|last| last.is_complete);
+        let is_long = !sample.has_calls || lift.is_some() || (short >= long && !has_long_failed);
         let (base, rtt) = if is_long { (sample.least_ever, long) } else { (self.base_rtt, short) };
         Some(Target { rtt, trigger: base + (rtt - base).mul_f64(MARGIN), is_long })
     }
@@ -249,7 +255,7 @@ impl QueueLimit {
         tracing::debug!(target: "distribute::connection", target = ?target.rtt, ?duration, "queue limit costs rate, and is lifted");
         self.lift = Some(Lift { until: now + duration, duration, is_complete: target.is_long });
         let limit = self.limit.take().expect("only a limit is lifted");
-        self.base_rtt = self.base_rtt.max(limit.least_rtt);
+        self.base_rtt = self.base_rtt.max(self.steady_rtt());
         if !target.is_long {
             let fitting = limit.wanted.max(limit.best_rate * sample.long_target().as_secs_f64());
             self.limit = Some(Limit { wanted: fitting, fitting, slow_rounds: 0, ..limit });
@@ -431,6 +437,15 @@ mod tests {
             sender.fail(625).as_secs()
         };
         assert_eq!([0, 10, 20, 40, 117, 118].map(&mut lift_after), [10, 20, 40, 60, 60, 10]);
+    }
+
+    #[test]
+    fn short_target_replaces_a_long_one_that_has_failed() {
+        let mut sender = Sender::new(40, true);
+        sender.fail(600);
+        let lift = sender.fail(600);
+        sender.now += lift;
+        assert_eq!([712, 750].map(|rtt| sender.round(400, rtt)), [None, Some(360)]);
     }
 
     #[test]
