@@ -189,9 +189,6 @@ impl EntityContext {
     ///
     /// **You cannot reliably withdraw this message.** [`Consumer::cancel`](crate::queue::Consumer::cancel) does not find it
     /// while it is in the outbox. For a reminder that may become obsolete, use a timer that calls `send`, and clear its time.
-    ///
-    /// If the entity moves or its host restarts while the queue is unavailable, a message that becomes due in that time
-    /// runs before all messages from after the move.
     pub fn send_after<T: Message>(&self, delay: Duration, queue: Queue<T>, key: impl fmt::Display, message: &T) {
         let outgoing = Outgoing::encode(&queue, &key, message, delay, self.node.as_ref());
         lock(&self.outgoing).append(outgoing);

@@ -16,12 +16,13 @@ use super::sending::Destination;
 use super::{OutboxStats, Queue, QueueError, RefusedMessage, Sending};
 use crate::BoxFuture;
 use crate::error::{StoreError, explain};
+use crate::shards::Epochs;
 use crate::store::{
     Cause, Change, Checkpoint, DynStore, RecordWrite, SaveOutcome, Store, WriteFailure, repeat_write, shard_row,
     try_records,
 };
 
-const KIND: &str = "distribute.outbox";
+pub(super) const KIND: &str = "distribute.outbox";
 
 /// Names the outbox in the log of a shutdown.
 const SUBJECT: &str = "local outbox";
@@ -140,10 +141,10 @@ impl LocalOutbox {
         Box::pin(async move {
             try_records(&*store, KIND).await?;
             let epoch = start_epoch(&*store).await?;
-            let (_, epochs) = watch::channel([(SHARD, epoch)].into());
-            let outbox = Outbox::new(node, store.clone(), KIND, epochs);
-            let first_sequence = epoch << SEQUENCE_BITS;
-            outbox.resume(SHARD, first_sequence).await?;
+            let epochs = Epochs::from([(SHARD, epoch)]);
+            let outbox = Outbox::new(node, store.clone(), KIND, watch::channel(epochs.clone()).1);
+            outbox.resume(&epochs).await?;
+            outbox.add_stored(vec![SHARD]).await?;
 
             let (ended, end) = watch::channel(None);
             let (_is_open, dropped) = oneshot::channel();
@@ -161,7 +162,7 @@ impl LocalOutbox {
                 outbox,
                 requests,
                 epoch,
-                sequence: AtomicU64::new(first_sequence),
+                sequence: AtomicU64::new(epoch << SEQUENCE_BITS),
                 saves,
                 end,
                 _is_open,
@@ -242,7 +243,8 @@ impl LocalOutbox {
     async fn store(self, outgoing: Outgoing, timeout: Duration) -> Result<(), QueueError> {
         let Self(opened) = self;
         opened.outbox.check(&outgoing, opened.store.dyn_max_write_size())?;
-        let stamp = opened.outbox.stamp(opened.epoch, opened.sequence.fetch_add(1, Ordering::Relaxed));
+        let sequence = opened.sequence.fetch_add(1, Ordering::Relaxed);
+        let stamp = opened.outbox.stamp(SHARD, opened.epoch, sequence).await;
         let records = outgoing.into_records(SHARD, stamp);
         let writes = [RecordWrite::without_state(SHARD, opened.epoch, records)];
         let running = opened.saves.subscribe();

@@ -7,14 +7,17 @@ mod forwarder;
 mod obstacles;
 mod outgoing;
 mod reader;
+mod readings;
 mod timeline;
 mod waiting;
 
 use std::collections::BTreeMap;
+use std::convert::Infallible;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use distribute::Node;
+use distribute::node::LeaseClock;
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
@@ -23,13 +26,12 @@ use self::forwarder::Forwarder;
 use self::obstacles::Obstacles;
 pub use self::obstacles::RefusedMessage;
 pub(crate) use self::outgoing::Outgoing;
-use self::outgoing::{DELAYED_PREFIX, PREFIX, Stamp};
-use self::timeline::{Found, Timeline};
+use self::outgoing::{DELAYED_PREFIX, PREFIX};
+use self::timeline::Timelines;
 use super::name::SectionKey;
 use super::requests::Requests;
 use super::{OutboxStats, QueueError, TARGET};
 use crate::error::{StoreError, explain};
-use crate::lock;
 use crate::shards::Epochs;
 use crate::store::{DynStore, Record, RecordRemoval, RecordScan};
 
@@ -46,7 +48,10 @@ pub(crate) struct Outbox {
     store: Arc<dyn DynStore>,
     kind: &'static str,
     epochs: watch::Receiver<Epochs>,
-    timeline: Mutex<Timeline>,
+    clock: LeaseClock,
+    timelines: Mutex<Timelines>,
+    /// Lets the lanes share one scan for the timelines of gained shards.
+    resuming: tokio::sync::Mutex<()>,
     requests: Requests,
     max_message_size: usize,
     /// Receivers learn when a lane ends or fails.
@@ -113,7 +118,9 @@ impl Outbox {
             store,
             kind,
             epochs,
-            timeline: Mutex::new(Timeline::new(node.lease_clock())),
+            clock: node.lease_clock(),
+            timelines: Mutex::default(),
+            resuming: tokio::sync::Mutex::default(),
             requests: Requests::of(node),
             max_message_size: node.config().max_message_size,
             lanes: watch::Sender::default(),
@@ -136,15 +143,6 @@ impl Outbox {
             }
         }
         Ok(())
-    }
-
-    /// Returns the place in the order for the messages of a write that starts now.
-    pub(crate) fn stamp(&self, epoch: u64, sequence: u64) -> Stamp {
-        self.timeline().stamp(epoch, sequence)
-    }
-
-    fn timeline(&self) -> Timeline {
-        *lock(&self.timeline)
     }
 
     fn change(&self, change: impl FnOnce(&mut BTreeMap<SectionKey, Lane>)) {
@@ -201,8 +199,15 @@ impl Outbox {
         }
     }
 
-    /// Runs the tasks of the lanes.
     pub(crate) async fn forward(self: Arc<Self>) {
+        tokio::select! {
+            biased;
+            never = self.run_lanes() => match never {},
+            never = self.save_steps() => match never {},
+        }
+    }
+
+    async fn run_lanes(self: &Arc<Self>) -> Infallible {
         let mut tasks = JoinSet::new();
         // A host that returns after a drain may have lanes from before.
         self.change(|lanes| lanes.values_mut().for_each(|lane| lane.has_task = false));
@@ -231,8 +236,9 @@ impl Outbox {
                     lane.size = lane.sizes.values().sum();
                 }
             });
-            match self.scan(epochs.keys().copied().filter(|shard| !scanned.contains_key(shard)).collect(), |_| ()).await
-            {
+            let _ = self.resume(&epochs).await;
+            let gained = epochs.keys().copied().filter(|shard| !scanned.contains_key(shard)).collect();
+            match self.add_stored(gained).await {
                 Ok(()) if changes.changed().await.is_err() => return,
                 Ok(()) => scanned = epochs,
                 Err(StoreError::Unsupported(_)) => sleep(PAUSE_AFTER_REFUSAL).await,
@@ -245,27 +251,32 @@ impl Outbox {
         }
     }
 
-    /// Finds the records of the only shard, before any is added.
-    pub(super) async fn resume(&self, shard: u16, first_sequence: u64) -> Result<(), StoreError> {
-        let mut found = Found::default();
-        self.scan(vec![shard], |record| found.add(record)).await?;
-        lock(&self.timeline).continue_after(found, first_sequence);
-        Ok(())
+    /// Starts to forward the stored records of shards.
+    pub(super) async fn add_stored(&self, shards: Vec<u16>) -> Result<(), StoreError> {
+        // The start of all prefixes.
+        self.scan(shards, PREFIX.trim_end(), |records| self.on_added(records)).await
     }
 
-    async fn scan(&self, shards: Vec<u16>, mut on_record: impl FnMut(&Record)) -> Result<(), StoreError> {
-        // The start of both prefixes.
-        let mut scan = RecordScan::new(shards, PREFIX.trim_end());
+    async fn scan(&self, shards: Vec<u16>, prefix: &str, mut on_page: impl FnMut(&[Record])) -> Result<(), StoreError> {
+        let mut scan = RecordScan::new(shards, prefix);
         loop {
             let records = self.read(&scan).await?;
             let Some(last) = records.last() else { return Ok(()) };
             scan.continue_after(last);
-            records.iter().for_each(&mut on_record);
-            self.on_added(&records);
+            on_page(&records);
         }
     }
 
     async fn remove(&self, section: &SectionKey, records: &[&Record], epochs: &Epochs) -> Result<(), QueueError> {
+        self.remove_records(records, epochs).await?;
+        self.change(|lanes| {
+            let Some(lane) = lanes.get_mut(section) else { return };
+            records.iter().for_each(|record| lane.remove(record.shard, record.value.len() as u64));
+        });
+        Ok(())
+    }
+
+    async fn remove_records(&self, records: &[&Record], epochs: &Epochs) -> Result<(), QueueError> {
         let removal = |Record { shard, name, .. }: &&Record| RecordRemoval {
             shard: *shard,
             epoch: epochs.get(shard).copied().unwrap_or(0),
@@ -273,14 +284,7 @@ impl Outbox {
         };
         let removals: Vec<_> = records.iter().map(removal).collect();
         let passed = within(STORE_TIMEOUT, self.store.dyn_remove_records(self.kind, &removals)).await?;
-        if passed != vec![true; records.len()] {
-            return Err(QueueError::Displaced);
-        }
-        self.change(|lanes| {
-            let Some(lane) = lanes.get_mut(section) else { return };
-            records.iter().for_each(|record| lane.remove(record.shard, record.value.len() as u64));
-        });
-        Ok(())
+        if passed == vec![true; records.len()] { Ok(()) } else { Err(QueueError::Displaced) }
     }
 
     async fn read(&self, scan: &RecordScan) -> Result<Vec<Record>, StoreError> {

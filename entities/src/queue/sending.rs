@@ -90,9 +90,8 @@ impl Sending {
     /// messages with the same delay keep their order. The time that it spends in an outbox counts towards the delay.
     /// [`Consumer::cancel`](super::Consumer::cancel) discards it once the queue has it.
     ///
-    /// Setting the system's clock changes no delay in a running process. That clock measures the time between two
-    /// processes, and a host takes each step for a correction. An outbox stores no steps, so a delay that it still has at
-    /// its restart changes by the step.
+    /// Setting the system's clock changes no running delay. That clock measures only the time between two processes, and each
+    /// step counts as a correction.
     ///
     /// Delayed messages have a [limit](super::Queues::set_max_size) of their own, beyond which the send fails with
     /// [`QueueError::TooManyDelayed`]. An outbox then keeps its delayed messages until they fit or are due, and forwards

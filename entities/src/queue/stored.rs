@@ -327,6 +327,15 @@ impl Delayed {
     }
 }
 
+/// The times that the clock of an outbox's series and the system's clock have shown at one moment.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Message)]
+#[message(tag = "outbox-reading")]
+pub(super) struct Reading {
+    pub(super) series: u64,
+    pub(super) time: Millis,
+    pub(super) system: Millis,
+}
+
 /// A message with a delay in an outbox.
 #[derive(Clone, Debug, Serialize, Deserialize, Message)]
 #[message(tag = "delayed-item")]

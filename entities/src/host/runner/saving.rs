@@ -216,8 +216,9 @@ impl Runner<'_> {
     }
 
     async fn write_with_messages(self, state: CheckedWrite, outgoing: Outgoing) -> Result<(), Rejection> {
-        let stamp = self.host.outbox.stamp(state.write.epoch, state.write.sequence);
-        let records = outgoing.into_records(state.write.key.shard(), stamp);
+        let shard = state.write.key.shard();
+        let stamp = self.host.outbox.stamp(shard, state.write.epoch, state.write.sequence).await;
+        let records = outgoing.into_records(shard, stamp);
         self.repeat(RecordWrite::with_state(state, records.clone()), false).await?;
         self.host.outbox.on_added(&records);
         Ok(())

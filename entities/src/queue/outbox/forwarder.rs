@@ -110,6 +110,9 @@ impl Forwarder {
     async fn step(&mut self) -> Result<bool, QueueError> {
         let epochs = self.outbox.epochs.borrow().clone();
         let has_other_shards = std::mem::replace(&mut self.epochs, epochs) != self.epochs;
+        if has_other_shards {
+            let _ = self.outbox.resume(&self.epochs).await;
+        }
         for obstacle in [Obstacle::Lasting, Obstacle::Full] {
             if has_other_shards {
                 self.with_lane(|lane| lane.unblock_all(obstacle));
@@ -133,8 +136,7 @@ impl Forwarder {
     }
 
     async fn forward_or_block(&mut self, batch: &[Waiting]) -> Result<(), QueueError> {
-        let timeline = self.outbox.timeline();
-        let has_early = batch.iter().any(|waiting| timeline.remaining(waiting, &self.epochs) > 0);
+        let has_early = batch.iter().any(|waiting| self.outbox.remaining(waiting) > 0);
         let Err(error) = self.forward(batch).await else {
             if has_early {
                 self.with_lane(|lane| lane.delay_error = None);
@@ -269,13 +271,12 @@ impl Forwarder {
 
     /// The result is empty if all messages are due.
     fn remaining_delays(&self, batch: &[Waiting]) -> Vec<Millis> {
-        let timeline = self.outbox.timeline();
         let now = Instant::now();
         let remaining = |waiting: &Waiting| {
             let last_due = waiting.delay.and_then(|delay| self.last_due.get(&delay.length));
             let last_due = last_due.filter(|due| now < **due + RELEASE_TIME);
             let after_last = last_due.map_or(0, |due| due.saturating_duration_since(now).as_millis() as Millis + 1);
-            timeline.remaining(waiting, &self.epochs).max(after_last)
+            self.outbox.remaining(waiting).max(after_last)
         };
         let delays: Vec<_> = batch.iter().map(remaining).collect();
         if delays.iter().all(|delay| *delay == 0) { Vec::new() } else { delays }

@@ -110,7 +110,7 @@ impl Reader {
     async fn read_in_turn(&mut self, epochs: &Epochs, limits: Limits) -> Result<Vec<Record>, StoreError> {
         loop {
             let shards: Vec<_> = epochs.keys().copied().filter(|shard| !self.served.contains(shard)).collect();
-            let records = self.read_both_sorts(&shards, epochs, limits).await?;
+            let records = self.read_both_sorts(&shards, limits).await?;
             if records.len() >= limits.len
                 || records.iter().map(|record| record.value.len()).sum::<usize>() >= limits.size
             {
@@ -124,15 +124,10 @@ impl Reader {
         }
     }
 
-    async fn read_both_sorts(
-        &self,
-        shards: &[u16],
-        epochs: &Epochs,
-        limits: Limits,
-    ) -> Result<Vec<Record>, StoreError> {
+    async fn read_both_sorts(&self, shards: &[u16], limits: Limits) -> Result<Vec<Record>, StoreError> {
         // These are first, so that the second read has each plain message that was sent before one of them.
         let has_delayed = self.outbox.lanes.borrow()[&self.section].has_delayed;
-        let delayed = if has_delayed { self.read_delayed(shards, epochs, limits).await? } else { Vec::new() };
+        let delayed = if has_delayed { self.read_delayed(shards, limits).await? } else { Vec::new() };
         let mut records = self.read(PREFIX, &self.cursor, shards, limits).await?;
         // Each page may have ended before further records.
         let Some(mut end) = delayed.last().map(after) else { return Ok(records) };
@@ -149,9 +144,8 @@ impl Reader {
         Ok(records)
     }
 
-    async fn read_delayed(&self, shards: &[u16], epochs: &Epochs, limits: Limits) -> Result<Vec<Record>, StoreError> {
-        let timeline = self.outbox.timeline();
-        let is_early = |record: &Record| Waiting::decode(record).is_ok_and(|it| timeline.remaining(&it, epochs) > 0);
+    async fn read_delayed(&self, shards: &[u16], limits: Limits) -> Result<Vec<Record>, StoreError> {
+        let is_early = |record: &Record| Waiting::decode(record).is_ok_and(|it| self.outbox.remaining(&it) > 0);
         let mut start = self.cursor.clone();
         loop {
             let mut records = self.read(DELAYED_PREFIX, &start, shards, limits).await?;

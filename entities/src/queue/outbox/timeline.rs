@@ -1,16 +1,15 @@
 //! The order and the times of the records of an outbox.
 //!
 //! The name of a record has the time at which its message is due, so a scan finds the messages in the order in which they would
-//! have run without an outage. That time is from a clock that never jumps. Each epoch of a shard starts a *series* with a clock
-//! of its own, and all records of a series precede those of the next one. A local outbox continues the series that it finds.
+//! have run without an outage. That time is from a clock that never jumps. The records of a shard that share a clock are a
+//! *series*, and all records of a series precede the next series. An owner that finds delayed messages continues their series.
 
-use distribute::node::LeaseClock;
+use std::collections::BTreeMap;
 
 use super::order;
 use super::outgoing::Stamp;
 use super::waiting::Waiting;
-use crate::queue::clock::system_time;
-use crate::queue::stored::{Delay, Millis};
+use crate::queue::stored::{Delay, Millis, Reading};
 use crate::shards::Epochs;
 use crate::store::Record;
 
@@ -29,66 +28,102 @@ pub(super) fn end_of_series(record: &Record) -> String {
     format!("{}~", order(&record.name).split(' ').next().unwrap_or_default())
 }
 
+/// The present time on both clocks of a process.
 #[derive(Clone, Copy)]
-pub(super) struct Timeline {
-    clock: LeaseClock,
-    /// Is added to the clock, with wrapping.
+pub(super) struct Now {
+    pub(super) steady: Millis,
+    pub(super) system: Millis,
+}
+
+struct Timeline {
+    /// Epoch of the owner that has started or continued the series.
+    epoch: u64,
+    series: u64,
+    /// Is added to the steady clock, with wrapping.
     offset: Millis,
-    /// The series of an earlier outbox, and the first sequence that this one adds to it.
-    continued: Option<(u64, u64)>,
 }
 
 impl Timeline {
-    pub(super) fn new(clock: LeaseClock) -> Self {
-        Self { clock, offset: 0, continued: None }
+    fn time(&self, now: Now) -> Millis {
+        self.offset.wrapping_add(now.steady)
+    }
+}
+
+/// The series of each shard. A lost shard keeps its entry, because its last saves may still need it.
+#[derive(Default)]
+pub(super) struct Timelines(BTreeMap<u16, Timeline>);
+
+impl Timelines {
+    pub(super) fn has(&self, shard: u16, epoch: u64) -> bool {
+        self.0.get(&shard).is_some_and(|timeline| timeline.epoch == epoch)
     }
 
-    pub(super) fn continue_after(&mut self, found: Found, first_sequence: u64) {
-        let Some((series, Some(sent))) = found.newest else { return };
-        let by_system = found.newest_delayed.filter(|(other, ..)| *other == series);
-        let by_system = by_system.map_or(0, |(_, sent, start)| sent + system_time().saturating_sub(start));
-        self.offset = sent.max(by_system).wrapping_sub(self.clock.now().as_millis() as Millis);
-        self.continued = Some((series, first_sequence));
+    pub(super) fn of_other_epochs(&self, epochs: &Epochs) -> Epochs {
+        let pairs = epochs.iter().map(|(shard, epoch)| (*shard, *epoch));
+        pairs.filter(|(shard, epoch)| !self.has(*shard, *epoch)).collect()
     }
 
-    fn now(&self) -> Millis {
-        self.offset.wrapping_add(self.clock.now().as_millis() as Millis)
+    pub(super) fn start(&mut self, shard: u16, epoch: u64, found: Option<&Found>, now: Now) {
+        let continued = found.and_then(|found| found.continuation(now.system));
+        let (series, time) = continued.unwrap_or((epoch, now.steady));
+        self.0.insert(shard, Timeline { epoch, series, offset: time.wrapping_sub(now.steady) });
     }
 
-    pub(super) fn stamp(&self, epoch: u64, sequence: u64) -> Stamp {
-        Stamp { series: self.continued.map_or(epoch, |(series, _)| series), due: self.now(), sequence }
+    pub(super) fn reading(&self, shard: u16, now: Now) -> Option<Reading> {
+        let timeline = self.0.get(&shard)?;
+        Some(Reading { series: timeline.series, time: timeline.time(now), system: now.system })
     }
 
-    /// Returns the time until a message is due. Only the system's clock knows that for the record of another process.
-    pub(super) fn remaining(&self, waiting: &Waiting, epochs: &Epochs) -> Millis {
+    /// Returns the time until a message is due. Only the system's clock knows that for the record of an earlier series.
+    pub(super) fn remaining(&self, waiting: &Waiting, now: Now) -> Millis {
         let Some(Delay { start, length }) = waiting.delay else { return 0 };
-        let is_own = |stamp: &Stamp| match self.continued {
-            Some((_, first_sequence)) => stamp.sequence >= first_sequence,
-            None => epochs.get(&waiting.record.shard) == Some(&stamp.series),
-        };
-        match stamp_of(&waiting.record).filter(is_own) {
-            Some(stamp) => stamp.due.saturating_sub(self.now()),
-            None => length.saturating_sub(system_time().saturating_sub(start)),
+        match stamp_of(&waiting.record).zip(self.0.get(&waiting.record.shard)) {
+            Some((stamp, timeline)) if stamp.series == timeline.series => stamp.due.saturating_sub(timeline.time(now)),
+            _ => length.saturating_sub(now.system.saturating_sub(start)),
         }
     }
 }
 
-/// The last sends of earlier outboxes, each with its series and its time in that series.
+/// What the earlier owners of a shard have left.
 #[derive(Default)]
 pub(super) struct Found {
-    newest: Option<(u64, Option<Millis>)>,
-    /// Also has the time of the system.
-    newest_delayed: Option<(u64, Millis, Millis)>,
+    /// The last series with a message, and the time of its last send.
+    last_send: Option<(u64, Option<Millis>)>,
+    /// The last series with a delayed message.
+    delayed_series: Option<u64>,
+    /// Each delayed message has a reading too.
+    last_reading: Option<Reading>,
 }
 
 impl Found {
-    pub(super) fn add(&mut self, record: &Record) {
+    pub(super) fn add_message(&mut self, record: &Record) {
         let Some(series) = numbers(record).next() else { return };
         let delay = Waiting::delay_of(record);
-        let sent = stamp_of(record).map(|stamp| stamp.due.saturating_sub(delay.map_or(0, |delay| delay.length)));
-        self.newest = self.newest.max(Some((series, sent)));
-        if let Some((sent, delay)) = sent.zip(delay) {
-            self.newest_delayed = self.newest_delayed.max(Some((series, sent, delay.start)));
+        let length = delay.map_or(0, |delay| delay.length);
+        let sent = stamp_of(record).map(|stamp| stamp.due.saturating_sub(length));
+        self.last_send = self.last_send.max(Some((series, sent)));
+        if let Some((time, delay)) = sent.zip(delay) {
+            self.delayed_series = self.delayed_series.max(Some(series));
+            self.add_reading(Reading { series, time, system: delay.start });
         }
+    }
+
+    pub(super) fn add_reading(&mut self, reading: Reading) {
+        self.last_reading = self.last_reading.max(Some(reading));
+    }
+
+    /// Returns the reading from which the series continues, if it does.
+    pub(super) fn needed_reading(&self) -> Option<Reading> {
+        let (series, _) = self.last_send?;
+        self.last_reading.filter(|reading| reading.series == series && self.delayed_series == Some(series))
+    }
+
+    /// Returns the series and its present time.
+    fn continuation(&self, system: Millis) -> Option<(u64, Millis)> {
+        let reading = self.needed_reading()?;
+        let (series, sent) = self.last_send?;
+        let by_system = reading.time.saturating_add(system.saturating_sub(reading.system));
+        // The sequences of two owners have no order, so the time must rise.
+        Some((series, by_system.max(sent?.saturating_add(1))))
     }
 }

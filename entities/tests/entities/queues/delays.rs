@@ -9,7 +9,7 @@ use distribute_entities::{Entities, LocalOutbox, MemoryStore, QueueError};
 use kit::{ip, millis, secs, within};
 use tokio::time::{Instant, sleep};
 
-use super::outboxes::Sender;
+use super::outboxes::{Sender, host_senders};
 use super::runs::Runs;
 use super::{Events, FILES, Inbox, Member, NUMBERS, records, send_all, start};
 use crate::cluster::Cluster;
@@ -146,6 +146,28 @@ async fn outage_does_not_change_the_order_of_a_key() {
         sleep(secs(105)).await;
         let host = Member::host(&cluster, 1).await;
         assert_eq!(Inbox::of(&host.queues.consumer(NUMBERS, "a")).rest().await, [1, 2, 3, 4, 5], "{case}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn outage_does_not_change_the_order_of_an_entity_that_moves() {
+    for crashes in [false, true] {
+        let cluster = Cluster::new().await;
+        for (host, (number, delay)) in (2..).zip([(5, 500), (3, 200), (1, 1), (2, 0), (4, 300)]) {
+            let (member, senders) = host_senders(&cluster, host).await;
+            senders.get("a").remind(number, secs(delay)).timeout(secs(30)).await.unwrap();
+            sleep(secs(3)).await;
+            if crashes {
+                member.crash(&cluster);
+            } else {
+                member.node.shutdown().await;
+            }
+        }
+        let _last = host_senders(&cluster, 7).await;
+        sleep(secs(500)).await;
+        let host = Member::host(&cluster, 1).await;
+        let numbers = Inbox::of(&host.queues.consumer(NUMBERS, "a")).rest().await;
+        assert_eq!(numbers, [1, 2, 3, 4, 5], "crashes: {crashes}");
     }
 }
 

@@ -69,7 +69,7 @@ impl Sender {
     }
 }
 
-async fn host_senders(cluster: &Cluster, number: u8) -> (Member, Entities<Sender>) {
+pub(super) async fn host_senders(cluster: &Cluster, number: u8) -> (Member, Entities<Sender>) {
     let member = Member::start(cluster, number).await;
     let senders = Entities::new(&member.node);
     senders.host(member.store.clone()).save_every(secs(60)).await.unwrap();
