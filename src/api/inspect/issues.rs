@@ -10,7 +10,7 @@ use crate::id::{NodeId, NodeName};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct IssueInfo {
-    /// What is wrong.
+    /// The kind of the issue.
     pub kind: IssueKind,
     /// The other nodes. Empty if the kind is [`Other`](IssueKind::Other), or if the node is a seed without a name.
     pub peers: Vec<NodeName>,

@@ -168,8 +168,8 @@ impl Node {
     ///    their messages.
     ///
     /// # Time limits
-    /// A node has one shutdown. The first call sets its deadline, and later calls only wait for it, whatever their
-    /// timeouts are. That also applies to a [`drain`](Self::drain) that starts during the shutdown.
+    /// A node has one shutdown. The first call sets its deadline, and later calls only wait for it, regardless of their
+    /// timeouts. That also applies to a [`drain`](Self::drain) that starts during the shutdown.
     ///
     /// The first two phases share the timeout of the operation, which by default is `shutdown_timeout`. The node
     /// accepts calls until phase 2, so that phase always gets `shutdown_timeout`, or the whole timeout if that is

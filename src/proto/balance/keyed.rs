@@ -1,4 +1,4 @@
-//! Selection by the key of a call. All callers rank the members in the same order, whatever their loads and zones are.
+//! Selection by the key of a call. All callers rank the members in the same order, regardless of their loads and zones.
 
 use std::cmp::Reverse;
 use std::hash::Hash;

@@ -1,4 +1,4 @@
-//! A failure is taken for what it is.
+//! The causes of failed jobs, and workers that fail.
 
 use std::error::Error;
 use std::sync::Arc;

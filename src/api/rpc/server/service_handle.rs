@@ -40,7 +40,7 @@ impl ServiceHandle {
     /// service that joins a group twice must leave it twice.
     ///
     /// # Errors
-    /// Those of [`Groups::join`].
+    /// The errors of [`Groups::join`].
     pub fn join(&self, group: Group<()>) -> Result<(), RegistryError> {
         Groups::new(&self.shared).join_as(group.name(), self.mailbox(), &schema::<()>().tag)
     }
