@@ -92,8 +92,7 @@ impl<T: Message> Latest<T> {
         let mut awaited = BTreeSet::from_iter(publishers);
         let mut table = Table::new();
         while !awaited.is_empty() {
-            let (event, details) =
-                poll_fn(|context| events.poll_event(context, Details::of)).await.ok_or(FeedError::Shutdown)?;
+            let (event, details) = next_event(&mut events).await.ok_or(FeedError::Shutdown)?;
             // A publisher that overruns a map may stay faster than the path.
             if details.has_ended
                 || matches!(event.change, Change::Current | Change::Interrupted | Change::Gap(Gap::Overrun))
@@ -105,6 +104,12 @@ impl<T: Message> Latest<T> {
         let shared = Arc::new(Mutex::new(Shared { table, reader: None, has_stopped: false }));
         Ok(Self { _task: Task::spawn(node, keep_current(pinger, events, Writer(shared.clone()))), shared })
     }
+}
+
+async fn next_event<T: Message>(events: &mut Subscription<T>) -> Option<(FeedEvent<T>, Details)> {
+    let (event, mut details) = poll_fn(|context| events.poll_event(context, Details::of)).await?;
+    details.lacks_latest = matches!(event.change, Change::Current) && events.lacks_latest(&event.publisher);
+    Some((event, details))
 }
 
 async fn keep_current<T: Message>(pinger: Arc<Pinger>, mut events: Subscription<T>, writer: Writer<T>) {
@@ -120,7 +125,7 @@ async fn keep_current<T: Message>(pinger: Arc<Pinger>, mut events: Subscription<
             Some(Ok((has_responded, publisher))) = pings.join_next(), if !pings.is_empty() => {
                 if has_responded { Input::Confirmed(publisher) } else { Input::Overdue(publisher) }
             }
-            event = poll_fn(|context| events.poll_event(context, Details::of)) => match event {
+            event = next_event(&mut events) => match event {
                 Some((event, details)) => Input::Event { event, details },
                 None => return,
             },
@@ -165,8 +170,8 @@ impl<T: Clone> Latest<T> {
     /// Returns whether the map has caught up with each publisher that it knows. Check this before you rely on the
     /// absence of a key.
     ///
-    /// The map is incomplete while a publisher is unresponsive, still sends its keys, or adds keys faster than the path
-    /// carries them. It is also incomplete after this node has stopped. A missing key may then exist.
+    /// The map is incomplete while a publisher is unresponsive, still sends its keys, adds keys faster than the path
+    /// carries them, or lacks `keep_latest`. It is also incomplete after this node has stopped. A missing key may then exist.
     /// [`next`](Self::next) returns only for keys, and not when the result of this method changes.
     ///
     /// The map knows no publisher whose node was declared dead before this node first subscribed.
@@ -185,6 +190,24 @@ impl<T: Clone> Latest<T> {
     /// No change is lost if the future is dropped.
     pub async fn next(&mut self) -> Option<(String, Option<T>)> {
         poll_fn(|context| Pin::new(&mut *self).poll_next(context)).await
+    }
+}
+
+/// The state of a map at one moment, for a reader that keeps a copy of it.
+#[derive(Clone, Copy, Debug)]
+pub struct Progress {
+    /// The number of times that the map has become complete, or `None` while it is incomplete.
+    pub completions: Option<u64>,
+    /// Number of the keys that [`Latest::next`] returns before each key that changes later.
+    pub unread: usize,
+}
+
+/// Returns the progress of a map.
+pub fn progress<T>(map: &Latest<T>) -> Progress {
+    let shared = lock(&map.shared);
+    Progress {
+        completions: shared.table.completions().filter(|_| !shared.has_stopped),
+        unread: shared.table.changed_keys(),
     }
 }
 

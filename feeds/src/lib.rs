@@ -101,8 +101,9 @@ pub use crate::subscription::{Subscribe, Subscription, Values};
 #[doc(hidden)]
 pub mod __private {
     pub use crate::key::check_pattern;
+    pub use crate::latest::{Progress, progress};
     pub use crate::protocol::{PUBLISHERS_PREFIX, STATS, SUBSCRIBERS_PREFIX};
-    pub use crate::subscription::untyped;
+    pub use crate::subscription::{poll_with_end, replays, untyped};
 }
 
 type BoxFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;

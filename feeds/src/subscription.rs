@@ -76,6 +76,19 @@ pub fn untyped(mut subscribe: Subscribe<Bytes>) -> Subscribe<Bytes> {
     subscribe
 }
 
+/// Returns whether a subscription starts with the history of each publisher.
+pub fn replays<T>(subscription: &Subscription<T>) -> bool {
+    subscription.raw.kind == Kind::Replay
+}
+
+/// Polls for the next event, and also returns whether it is the last one of its publisher.
+pub fn poll_with_end<T: Message>(
+    subscription: &mut Subscription<T>,
+    context: &mut Context<'_>,
+) -> Poll<Option<(FeedEvent<T>, bool)>> {
+    subscription.poll_event(context, |content| matches!(content, Content::Ended))
+}
+
 impl<T> Subscribe<T> {
     pub(crate) fn new(node: &Node, feed: &str, pattern: &str) -> Self {
         let node = node.clone();
@@ -127,6 +140,7 @@ impl<T> fmt::Debug for Subscribe<T> {
 pub(crate) struct RawSubscription {
     pub(crate) subscriber: Arc<Subscriber>,
     pub(crate) id: SubscriptionId,
+    kind: Kind,
     /// Whether it counts as a map in the health of the node. A guest must not change that.
     is_own_map: bool,
     batch: VecDeque<Arc<Item>>,
@@ -157,6 +171,7 @@ impl RawSubscription {
         let subscription = Self {
             subscriber,
             id,
+            kind,
             is_own_map,
             batch: VecDeque::new(),
             envelope: None,
@@ -271,6 +286,10 @@ impl<T: Message> Subscription<T> {
     /// Keeps only the values and the gaps.
     pub fn values(self) -> Values<T> {
         Values(self)
+    }
+
+    pub(crate) fn lacks_latest(&self, publisher: &MailboxId) -> bool {
+        self.raw.subscriber.state.lacks_latest(publisher)
     }
 
     /// Also returns the result of `examine` for the undecoded event.

@@ -85,6 +85,8 @@ impl Writer {
     }
 
     fn push(&mut self, Item { publisher, number, content }: Item) {
+        let is_current_map = self.backlog.is_some() && matches!(content, Content::Current);
+        let lacks_keys = is_current_map && self.subscription.subscriber.state.lacks_latest(&publisher);
         if self.publisher.as_ref() != Some(&publisher) {
             self.publisher = Some(publisher.clone());
             self.unsent.push_back(Event::Publisher(publisher));
@@ -109,6 +111,11 @@ impl Writer {
             Content::Position(_) => return,
             Content::Lost => Event::Lost,
             Content::Interrupted => Event::Interrupted,
+            // A new map is returned at the first of these events, so it must already be incomplete then.
+            Content::Current if lacks_keys => {
+                self.unsent.extend([Event::Overrun, Event::Current]);
+                Event::Overrun
+            }
             Content::Current => Event::Current,
             Content::Reset => Event::Reset,
             Content::Ended => Event::Ended,

@@ -20,6 +20,8 @@ const MAX_DOUBTFUL: usize = 1 << 20;
 pub(super) struct Details {
     /// Whether the publisher has ended.
     pub(super) has_ended: bool,
+    /// Whether a publisher that is current keeps no latest values, so that its earlier keys are missing.
+    pub(super) lacks_latest: bool,
     /// Hash of the body of a value.
     digest: u64,
 }
@@ -30,7 +32,7 @@ impl Details {
             Content::Value { body, .. } => BuildHasherDefault::<DefaultHasher>::new().hash_one(body),
             _ => 0,
         };
-        Self { has_ended: matches!(content, Content::Ended), digest }
+        Self { has_ended: matches!(content, Content::Ended), lacks_latest: false, digest }
     }
 }
 
@@ -44,6 +46,8 @@ pub(super) struct Table<T> {
     confirmations: Confirmations,
     /// Number of the publishers that are complete.
     complete: usize,
+    /// Number of times that the table has become complete.
+    completions: u64,
 }
 
 #[derive(Default)]
@@ -65,6 +69,7 @@ impl<T> Table<T> {
             time: 0,
             confirmations: Confirmations::default(),
             complete: 0,
+            completions: 0,
         }
     }
 
@@ -84,6 +89,14 @@ impl<T> Table<T> {
         self.rows.iter().filter_map(|(key, row)| Some((&**key, &row.visible()?.value)))
     }
 
+    pub(super) fn completions(&self) -> Option<u64> {
+        self.is_complete().then_some(self.completions)
+    }
+
+    pub(super) fn changed_keys(&self) -> usize {
+        self.changes.len()
+    }
+
     pub(super) fn take_change(&mut self) -> Option<Arc<str>> {
         let (_, key) = self.changes.pop_first()?;
         let row = self.rows.get_mut(&key).expect("a changed key has a row");
@@ -96,6 +109,7 @@ impl<T> Table<T> {
     }
 
     pub(super) fn apply(&mut self, FeedEvent { publisher: id, change }: FeedEvent<T>, details: Details) {
+        let was_complete = self.is_complete();
         let mut publisher = self.publishers.remove(&id).unwrap_or_default();
         self.complete -= usize::from(publisher.is_complete);
         self.time += 1;
@@ -114,7 +128,7 @@ impl<T> Table<T> {
                 self.confirmations.end(&id);
             }
             Change::Current => {
-                publisher.is_complete = true;
+                publisher.is_complete = !details.lacks_latest;
                 self.remove_doubtful(&mut publisher);
                 self.set_standing(&mut publisher, Standing::Current);
             }
@@ -134,6 +148,7 @@ impl<T> Table<T> {
             self.complete += usize::from(publisher.is_complete);
             self.publishers.insert(id, publisher);
         }
+        self.completions += u64::from(!was_complete && self.is_complete());
     }
 
     fn insert(&mut self, id: &MailboxId, publisher: &mut Publisher, key: &Arc<str>, value: T, digest: u64) {

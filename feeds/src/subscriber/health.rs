@@ -23,6 +23,10 @@ pub(super) struct Cause {
 }
 
 impl Health {
+    pub(super) fn lacks_latest(&self, publisher: &MailboxId) -> bool {
+        self.without_latest.publishers.contains(publisher)
+    }
+
     pub(super) fn report(&mut self, node: &Node, feed: &str) {
         self.overloaded.report(node, feed, "is beyond a limit of streams; see `rpc.max_streams_per_peer`");
         match self.maps {

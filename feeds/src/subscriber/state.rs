@@ -43,6 +43,11 @@ impl State {
         self.started.elapsed()
     }
 
+    /// Returns whether a publisher has declared its feed without `keep_latest`.
+    pub(crate) fn lacks_latest(&self, publisher: &MailboxId) -> bool {
+        lock(&self.health).lacks_latest(publisher)
+    }
+
     pub(crate) fn change_health(&self, change: impl FnOnce(&mut Health)) {
         let mut health = lock(&self.health);
         change(&mut health);

@@ -128,8 +128,10 @@ async fn health_names_a_publisher_without_latest_values_while_a_map_needs_them()
     assert!(issue.contains("keep_latest") && issue.contains(&publisher.id().to_string()), "{issue}");
     publisher.publish("k", &1).unwrap();
     assert_eq!(next(&mut map).await, (Some(1), false));
+    assert!(!map.is_complete());
     drop(publisher);
     until("no publisher is left", || nodes[1].health().issues().is_empty()).await;
+    until("the map is complete", || map.is_complete()).await;
 }
 
 #[tokio::test(start_paused = true)]
