@@ -7,6 +7,8 @@ use serde::de::Visitor;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use smol_str::{SmolStr, format_smolstr};
 
+use crate::excess::Excess;
+
 /// Number of shards of each kind of entity. A shard is the unit of ownership and of moves.
 pub const SHARDS: u16 = 1024;
 
@@ -38,7 +40,7 @@ impl Key {
     pub(crate) fn check(&self) -> Result<(), String> {
         match self.len() {
             0..=MAX_KEY_LEN => Ok(()),
-            len => Err(format!("key has {len} bytes, at most {MAX_KEY_LEN} are allowed")),
+            size => Err(Excess::Key { size, max: MAX_KEY_LEN }.to_string()),
         }
     }
 }

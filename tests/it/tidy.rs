@@ -52,7 +52,7 @@ const LAYERS: Layers = &[
 
 /// Layers of `entities/src`.
 const LAYERS_OF_ENTITIES: Layers = &[
-    &["departed error key phase protocol stats queue/stats warnings"],
+    &["departed error excess key phase protocol stats queue/stats warnings"],
     &["store", "ownership", "router"],
     &["shards"],
     // Values and formats of queues.

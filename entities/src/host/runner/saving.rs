@@ -12,6 +12,7 @@ use crate::TARGET;
 use crate::context::{AfterSave, EntityContext};
 use crate::entity::Times;
 use crate::error::explain;
+use crate::excess::Excess;
 use crate::host::activations::Reply;
 use crate::host::kind::{State, Value, catch_panic};
 use crate::phase::Phase;
@@ -90,7 +91,7 @@ impl Runner<'_> {
                 let deferred = self.host.settings.save_interval.map(|_| &envelope);
                 return deferred.map_or(Ok(()), |state| self.check_readable(state)).map(|()| envelope);
             }
-            Ok(envelope) => format!("state has {} bytes, at most {max} are allowed", envelope.body_len()),
+            Ok(envelope) => Excess::State { size: envelope.body_len(), max }.to_string(),
             Err(reason) => format!("cannot encode the state: {reason}"),
         };
         Err(reason)
@@ -102,7 +103,7 @@ impl Runner<'_> {
             return Ok(());
         }
         match state.to_bytes().len() {
-            len if len > max => Err(format!("state has {len} bytes with its shape, and the store takes at most {max}")),
+            size if size > max => Err(Excess::Write { size, max }.to_string()),
             _ => Ok(()),
         }
     }
