@@ -57,8 +57,10 @@ def check_apart(program, data):
     assert rejects_foreign_host(f"{url}/receipts/{receipt}") and rejects_foreign_host(f"{url}/updates")
     request("PUT", f"{url}/prices/Tea", 295)
     await_update(url, lambda update: "prices" in update and update["prices"]["cents"]["Tea"] == 295)
-    line = urllib.request.Request(f"{url}/tills/west/cork", b'"a line"', {"content-type": "application/json"})
-    assert without_proxy.open(line, timeout=TIMEOUT).read().endswith(b"\na line")
+    line = urllib.request.Request(f"{url}/tills/west/cork", b'{"id": "1", "text": "a line"}', {"content-type": "application/json"})
+    for _repetition in range(2):
+        paper = without_proxy.open(line, timeout=TIMEOUT).read()
+        assert paper.endswith(b"\na line") and paper.count(b"a line") == 1
     assert status_of_failure("GET", f"{url}/events/**/cork") == 400
     assert status_of_failure("DELETE", f"{url}/tills/west/kork") == 404
     await_update(url, lambda update: "west/kork" in update.get("withdrawn", {}))

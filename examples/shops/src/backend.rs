@@ -12,7 +12,7 @@ use distribute_http::Failure;
 use tokio::task::JoinSet;
 
 use crate::Error;
-use crate::protocol::{CHAIN, CounterClient, PRICES, READINGS, Reading, SALES, Sale, ShopId, key_of};
+use crate::protocol::{CHAIN, CounterClient, Line, PRICES, READINGS, Reading, SALES, Sale, ShopId, key_of};
 use crate::state::{Directory, Prices, Receipt, Shop};
 
 /// Lets a call wait for the successor of a crashed host.
@@ -113,7 +113,7 @@ async fn store_reading(node: &Node, shop: &str, reading: Reading) -> Result<(), 
 }
 
 /// Prints a line in a shop, from any backend. Returns the end of the paper.
-pub async fn print(node: &Node, shop: ShopId, line: String) -> Result<Vec<String>, Failure> {
+pub async fn print(node: &Node, shop: ShopId, line: Line) -> Result<Vec<String>, Failure> {
     match FleetClient::new(node, guest::group(&shop.till)).print(shop, line).await {
         Err(CallError::NotSent(SendError::NotFound { .. })) => Err(Failure::unavailable("The till is not connected.")),
         result => result?.map_err(Failure::other),
@@ -122,13 +122,13 @@ pub async fn print(node: &Node, shop: ShopId, line: String) -> Result<Vec<String
 
 #[distribute::service]
 trait Fleet {
-    async fn print(&self, shop: ShopId, line: String) -> Result<Vec<String>, String>;
+    async fn print(&self, shop: ShopId, line: Line) -> Result<Vec<String>, String>;
 }
 
 struct Forwarder(WeakGate);
 
 impl Fleet for Forwarder {
-    async fn print(&self, shop: ShopId, line: String) -> Result<Vec<String>, String> {
+    async fn print(&self, shop: ShopId, line: Line) -> Result<Vec<String>, String> {
         let gate = self.0.upgrade().ok_or("the gate has stopped")?;
         CounterClient::new(gate.node(), &shop.till).print(line).await.map_err(|error| error.to_string())?
     }

@@ -15,7 +15,7 @@ use futures_util::stream::{self, BoxStream};
 use futures_util::{StreamExt, TryStreamExt};
 use serde_json::{Value, json};
 use shops::backend::{self, TIMEOUT};
-use shops::protocol::{CHAIN, Item, READINGS, ShopId};
+use shops::protocol::{CHAIN, Item, Line, READINGS, ShopId};
 use shops::state::{Directory, FIRST_STOCK, Prices, Receipt, Shop};
 
 /// Maximum size of a request, in bytes.
@@ -105,7 +105,7 @@ async fn set_price(node: &Node, item: Item, cents: u32) -> Result<(), Failure> {
     Ok(Entities::<Prices>::new(node).get(CHAIN).set(item, cents).timeout(TIMEOUT).await?)
 }
 
-async fn print(node: &Node, shop: String, line: String) -> Result<String, Failure> {
+async fn print(node: &Node, shop: String, line: Line) -> Result<String, Failure> {
     Ok(backend::print(node, shop.parse().map_err(Failure::not_found)?, line).await?.join("\n"))
 }
 

@@ -23,7 +23,14 @@ pub const CHAIN: &str = "chain";
 #[distribute::service]
 pub trait Counter {
     /// Prints a line, and returns the end of the paper.
-    async fn print(&self, line: String) -> Result<Vec<String>, String>;
+    async fn print(&self, line: Line) -> Result<Vec<String>, String>;
+}
+
+/// A line for the printer. A browser may send a request twice, so the till recognizes a repetition by its id.
+#[derive(Clone, Debug, Serialize, Deserialize, schemars::JsonSchema)]
+pub struct Line {
+    pub id: String,
+    pub text: String,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, schemars::JsonSchema)]

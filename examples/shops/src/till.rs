@@ -1,5 +1,6 @@
 //! The guest in a shop. Once it has a price list, it starts and sells without a connection.
 
+use std::collections::VecDeque;
 use std::fs::File;
 use std::io::{ErrorKind, Write};
 use std::path::{Path, PathBuf};
@@ -9,11 +10,13 @@ use distribute::actor::Strategy;
 use distribute::{ActorContext, Node, Restart};
 use distribute_entities::LocalOutbox;
 use distribute_entities::store::Store;
-use tokio::sync::watch;
+use tokio::sync::{Mutex, watch};
 use tokio::task::JoinSet;
 
 use crate::Error;
-use crate::protocol::{CHAIN, Counter, CounterServer, Item, PRICES, PriceList, READINGS, Reading, SALES, Sale, ShopId};
+use crate::protocol::{
+    CHAIN, Counter, CounterServer, Item, Line, PRICES, PriceList, READINGS, Reading, SALES, Sale, ShopId,
+};
 
 /// Lines on a roll of paper. The simulated printer fails at its end.
 pub const ROLL_LEN: usize = 40;
@@ -42,7 +45,7 @@ pub async fn start(node: &Node, store: impl Store, price_file: PathBuf, issued: 
     let root = node.supervisor(Strategy::OneForAll).limit(MAX_RESTARTS, MINUTE);
     let printer = node.spawn(Printer::default()).restart(policy(), Printer::default).under(&root).await?;
     let printer = PrinterClient::new(node, printer);
-    node.serve(CounterServer::new(printer.clone())).await?;
+    node.serve(CounterServer::new(Desk { printer: printer.clone(), printed: Mutex::default() })).await?;
     let register = Register { shop: shop.clone(), printer, prices: prices.clone(), outbox: outbox.clone() };
     let register = node.spawn(register.clone()).restart(policy(), move || register.clone());
     let register = RegisterClient::new(node, register.under(&root).await?);
@@ -70,9 +73,23 @@ impl Printer {
     }
 }
 
-impl Counter for PrinterClient {
-    async fn print(&self, line: String) -> Result<Vec<String>, String> {
-        self.write(line).await.map_err(|error| error.to_string())
+struct Desk {
+    printer: PrinterClient,
+    /// The ids of the last lines, each with its response.
+    printed: Mutex<VecDeque<(String, Vec<String>)>>,
+}
+
+impl Counter for Desk {
+    async fn print(&self, Line { id, text }: Line) -> Result<Vec<String>, String> {
+        // A repetition waits here for the first run.
+        let mut printed = self.printed.lock().await;
+        if let Some((_, paper)) = printed.iter().find(|(known, _)| *known == id) {
+            return Ok(paper.clone());
+        }
+        let paper = self.printer.write(text).await.map_err(|error| error.to_string())?;
+        printed.push_front((id, paper.clone()));
+        printed.truncate(ROLL_LEN);
+        Ok(paper)
     }
 }
 

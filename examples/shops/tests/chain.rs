@@ -229,12 +229,15 @@ async fn register_restarts_with_its_printer() {
     let mut running = shop.power_on().await;
     running.await_prices(1).await;
     until("the till is online", || chain.is_online(&shop)).await;
-    let print = async |line: &str| backend::print(chain.office(), shop.id.clone(), line.to_owned()).await.unwrap();
-    for _ in 1..ROLL_LEN {
-        print("old roll").await;
+    let print = async |id: usize, text: &str| {
+        let line = shops::protocol::Line { id: id.to_string(), text: text.to_owned() };
+        backend::print(chain.office(), shop.id.clone(), line).await.unwrap()
+    };
+    for id in 1..ROLL_LEN {
+        print(id, "old roll").await;
     }
     running.till.register.sell(Item::Tea, 2).await.unwrap().unwrap();
-    assert_eq!(print("new roll").await, ["Journal of region1/shop1", "2 x Tea: 5.60", "new roll"]);
+    assert_eq!(print(0, "new roll").await, ["Journal of region1/shop1", "2 x Tea: 5.60", "new roll"]);
 }
 
 #[tokio::test(start_paused = true)]
