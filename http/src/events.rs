@@ -12,12 +12,13 @@
 //! | | `value` | `key`, `value`, `is_outdated` | A key is new or has changed. |
 //! | | `removed` | `key` | A key was removed. |
 //! | | `incomplete` | | Keys may be missing, until `complete` arrives. |
-//! | | `complete` | | The map has caught up again. |
+//! | | `complete` | | The client has all keys, after the first ones or after `incomplete`. |
 //! | `values` | `value` | `key`, `value` | A value was published. |
 //! | | `removed` | `key` | A key was removed. |
 //! | | `gap` | | Publications may be missing before the next one. |
+//! | | `reset` | | A publisher starts again, so the next values may repeat earlier ones. |
 //! | | `interrupted` | | A publisher is unreachable, until `resumed` arrives. |
-//! | | `resumed` | | All unreachable publishers have returned or ended. |
+//! | | `resumed` | | All unreachable publishers have ended, or the client has caught up with them. |
 //!
 //! These streams never send `end`. A client that reconnects starts a new stream, and misses the values in between.
 
