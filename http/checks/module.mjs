@@ -90,3 +90,19 @@ test("without its headers, a request is not sent", async () => {
   await assert.rejects(collect({ headers: () => new Promise(() => {}) }), { effect: "not_done" });
   assert.deepEqual(requests, []);
 });
+
+test("large integers stay exact, or are no integers", async () => {
+  const json = '[9007199254740991,-9007199254740993,1e300,0.12345678901234568,"9007199254740993 \\" 9007199254740993"]';
+  const values = [2 ** 53 - 1, -(2n ** 53n) - 1n, 1e300, 0.12345678901234568, '9007199254740993 " 9007199254740993'];
+  const requests = respond({ body: json, type: "application/json" }, { body: `event: item\ndata: ${json}\n\n${END}` });
+  assert.deepEqual(await call("/", [2n ** 64n - 1n, 2 ** 53 - 1, 2 ** 53]), values);
+  assert.deepEqual(await collect(), [values]);
+  assert.equal(requests[0].body, "[18446744073709551615,9007199254740991,9.007199254740992e+15]");
+});
+
+test("only the 404 of the bridge ends the reconnects", async () => {
+  respond({ status: 404 }, { status: 404, body: failure("not_found") });
+  const statuses = [];
+  await assert.rejects(collect({ onReconnect: ({ status }) => statuses.push(status) }), { code: "not_found" });
+  assert.deepEqual(statuses, [404]);
+});
