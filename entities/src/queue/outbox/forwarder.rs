@@ -46,14 +46,20 @@ pub(super) struct Forwarder {
     timeout: Duration,
     /// One for each sort of obstacle.
     retries: [Retry; 2],
-    /// For each length of a delay, the latest time at which the last such message is due. A faster request must not pass it.
-    last_due: BTreeMap<Millis, Instant>,
+    /// The last delayed message for each shard and length of a delay. A faster request must not let the next one pass it.
+    last_delayed: BTreeMap<(u16, Millis), LastDelayed>,
     /// Lets the section keep the ids of `unremoved`.
     hold: HoldId,
     /// Names and shards of the records that were sent, and that this or another outbox may send again.
     unremoved: BTreeMap<String, u16>,
     /// A hold whose records are removed.
     released: Option<HoldId>,
+}
+
+struct LastDelayed {
+    name: String,
+    /// Latest time at which it is due in the queue.
+    due: Instant,
 }
 
 /// The tries of blocked messages, one at a time.
@@ -74,7 +80,7 @@ impl Forwarder {
             reader: Reader::new(outbox.clone(), section.clone()),
             batch: Limits { len: PAGE_LEN, size: FIRST_BATCH_SIZE },
             retries: [retry(AFTER_REFUSAL), retry(AFTER_FAILURE)],
-            last_due: BTreeMap::new(),
+            last_delayed: BTreeMap::new(),
             hold: HoldId(MessageId::random()),
             unremoved: BTreeMap::new(),
             released: None,
@@ -258,12 +264,13 @@ impl Forwarder {
         let source = Source::Outbox { hold: self.hold, released: self.released };
         let command = Command::append(items, source, Options { delays: delays.clone(), receipt: None });
         self.outbox.requests.ask(&self.section, command, self.timeout).await?;
-        if self.last_due.len() > PAGE_LEN {
-            self.last_due.clear();
+        if self.last_delayed.len() > PAGE_LEN {
+            self.last_delayed.clear();
         }
-        for (waiting, remaining) in batch.iter().zip(delays) {
-            if let Some(delay) = waiting.delay.filter(|_| remaining > 0) {
-                self.last_due.insert(delay.length, Instant::now() + Duration::from_millis(remaining));
+        for (Waiting { record, delay, .. }, remaining) in batch.iter().zip(delays) {
+            if let Some(delay) = delay.filter(|_| remaining > 0) {
+                let due = Instant::now() + Duration::from_millis(remaining);
+                self.last_delayed.insert((record.shard, delay.length), LastDelayed { name: record.name.clone(), due });
             }
         }
         Ok(())
@@ -273,9 +280,10 @@ impl Forwarder {
     fn remaining_delays(&self, batch: &[Waiting]) -> Vec<Millis> {
         let now = Instant::now();
         let remaining = |waiting: &Waiting| {
-            let last_due = waiting.delay.and_then(|delay| self.last_due.get(&delay.length));
-            let last_due = last_due.filter(|due| now < **due + RELEASE_TIME);
-            let after_last = last_due.map_or(0, |due| due.saturating_duration_since(now).as_millis() as Millis + 1);
+            let last = waiting.delay.and_then(|delay| self.last_delayed.get(&(waiting.record.shard, delay.length)));
+            // A message whose key was blocked may be older than the last one.
+            let last = last.filter(|last| last.name < waiting.record.name && now < last.due + RELEASE_TIME);
+            let after_last = last.map_or(0, |last| last.due.saturating_duration_since(now).as_millis() as Millis + 1);
             self.outbox.remaining(waiting).max(after_last)
         };
         let delays: Vec<_> = batch.iter().map(remaining).collect();

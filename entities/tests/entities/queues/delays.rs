@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use distribute::Bytes;
 use distribute_entities::queue::KIND;
-use distribute_entities::store::StoreOperation;
-use distribute_entities::{Entities, LocalOutbox, MemoryStore, QueueError};
+use distribute_entities::store::{Fault, StoreOperation};
+use distribute_entities::{Entities, LocalOutbox, MemoryStore, QueueError, StoreError};
 use kit::{ip, millis, secs, within};
 use tokio::time::{Instant, sleep};
 
@@ -168,6 +168,47 @@ async fn outage_does_not_change_the_order_of_an_entity_that_moves() {
         let host = Member::host(&cluster, 1).await;
         let numbers = Inbox::of(&host.queues.consumer(NUMBERS, "a")).rest().await;
         assert_eq!(numbers, [1, 2, 3, 4, 5], "crashes: {crashes}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn failed_scan_of_a_new_host_does_not_change_the_order() {
+    let cluster = Cluster::new().await;
+    let (first, senders) = host_senders(&cluster, 2).await;
+    senders.get("a").remind(2, secs(60)).await.unwrap();
+    first.node.shutdown().await;
+
+    let second = Member::start(&cluster, 3).await;
+    let until = Instant::now() + millis(300);
+    second.store.set_faults(move |operation| {
+        let is_scan = matches!(operation, StoreOperation::ScanRecords(scan) if scan.start.starts_with("outbox"));
+        (is_scan && Instant::now() < until).then(|| Fault::Fail(StoreError::Unavailable("planned".to_owned())))
+    });
+    let senders = Entities::<Sender>::new(&second.node);
+    senders.host(second.store.clone()).await.unwrap();
+    senders.get("a").remind(1, Duration::ZERO).await.unwrap();
+    sleep(secs(100)).await;
+    let host = Member::host(&cluster, 1).await;
+    assert_eq!(Inbox::of(&host.queues.consumer(NUMBERS, "a")).rest().await, [1, 2]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn equal_delays_of_other_entities_postpone_no_message() {
+    let cluster = Cluster::new().await;
+    let (_member, senders) = host_senders(&cluster, 2).await;
+    let started = Instant::now();
+    for number in 0..500 {
+        senders.get(number / 7 % 10).remind(number, secs(60)).await.unwrap();
+        sleep(millis(100)).await;
+    }
+    let sending = started.elapsed();
+    let host = Member::host(&cluster, 1).await;
+    let runs = Runs::default();
+    runs.work(&host.queues.consumer(NUMBERS, "a"), Duration::ZERO);
+    runs.started(500).await;
+    for run in runs.all() {
+        let due = secs(60) + sending * run.value as u32 / 500;
+        assert!(run.started - started < due + secs(1), "{}", run.value);
     }
 }
 
