@@ -61,7 +61,8 @@ impl JsonSchema for Segment {
     }
 
     fn json_schema(_: &mut SchemaGenerator) -> Schema {
-        json_schema!({ "type": "string", "minLength": 1, "maxLength": MAX_LEN, "pattern": "^[^/*]*$" })
+        let description = format!("At most {MAX_LEN} bytes in UTF-8, so fewer characters unless they are ASCII.");
+        json_schema!({ "type": "string", "description": description, "minLength": 1, "maxLength": MAX_LEN, "pattern": "^[^/*]*$" })
     }
 }
 
