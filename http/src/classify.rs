@@ -3,14 +3,11 @@
 use distribute::error::{CallError, CodecError, OtherError, RegistryError, SendError};
 use distribute::{Effect, Error};
 #[cfg(feature = "entities")]
-use distribute_entities::QueueError;
+use distribute_entities::{__private::Excess, QueueError};
 #[cfg(feature = "feeds")]
 use distribute_feeds::FeedError;
 
 use crate::failure::{Code, Failure};
-
-/// Start of the reason with which entities refuse a long key. They have no variant for it.
-const LONG_KEY: &str = "key has ";
 
 impl<E: Into<Error>> From<E> for Failure {
     fn from(error: E) -> Self {
@@ -39,8 +36,19 @@ fn of_call(error: &CallError) -> Option<Failure> {
     match error {
         CallError::NotSent(error) => of_send(error),
         CallError::Timeout(_) => Some(Failure::timeout().with_cause(error.clone())),
-        CallError::Refused { reason, .. } if reason.starts_with(LONG_KEY) => Some(Failure::invalid(reason)),
+        #[cfg(feature = "entities")]
+        CallError::Refused { .. } | CallError::Aborted { .. } => {
+            Some(of_excess(Excess::of(error)?).with_effect(error.effect()))
+        }
         _ => None,
+    }
+}
+
+#[cfg(feature = "entities")]
+fn of_excess(excess: Excess) -> Failure {
+    match excess {
+        Excess::Key { .. } => Failure::invalid(excess),
+        Excess::State { .. } | Excess::Write { .. } => Failure::new(Code::TooLarge, excess),
     }
 }
 

@@ -1,11 +1,11 @@
 //! Passes the jobs of a queue to an HTTP server.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use axum::body::Body;
-use axum::http::header::{AUTHORIZATION, CONTENT_TYPE, RETRY_AFTER};
-use axum::http::{HeaderValue, Request, StatusCode, Uri};
+use axum::http::header::{AUTHORIZATION, CONTENT_TYPE, DATE, RETRY_AFTER};
+use axum::http::{HeaderMap, HeaderValue, Request, StatusCode, Uri};
 use axum::response::Response;
 use distribute::error::ParseError;
 use distribute::trace::TraceContext;
@@ -67,14 +67,14 @@ impl<T> From<Job<T>> for JobBody<T> {
 /// # Responses
 ///
 /// **Only status 204 acknowledges the message**, because a login page or a default site returns 200. So the server must
-/// also send 204 for a job that it gives up. Status 429 with `Retry-After: SECONDS` delays the message by 1 second to 1
+/// also send 204 for a job that it gives up. Status 429 or 503 with `Retry-After` delays the message by 1 second to 1
 /// hour, without using an attempt.
 ///
 /// Each other result fails the attempt, including a redirect and no connection within 10 seconds. A long outage of the
 /// server thus turns messages into dead letters, unless the consumer has `attempts(None)`.
 ///
-/// A message can run more than once. Two runs can even overlap, because the server may continue after the timeout of
-/// the consumer. The server should therefore remember the [id](JobBody::id) of each job.
+/// A message can run more than once. Two runs overlap if the server continues after the consumer has given up, at its timeout or
+/// in a deployment. So let the runs of a key wait for each other, and remember the [id](JobBody::id) of a job when it has ended.
 ///
 /// # Errors
 /// [`ParseError`] if the URL does not start with `http://` or has a user, or if the token is empty or not visible
@@ -134,8 +134,8 @@ impl Webhook {
 
 async fn to_error(response: Response) -> JobError {
     let status = response.status();
-    let seconds = response.headers().get(RETRY_AFTER).and_then(|value| value.to_str().ok()?.parse::<u64>().ok());
-    if let (StatusCode::TOO_MANY_REQUESTS, Some(seconds)) = (status, seconds) {
+    let asks_to_wait = matches!(status, StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE);
+    if let Some(seconds) = retry_seconds(response.headers()).filter(|_| asks_to_wait) {
         return JobError::retry_after(Duration::from_secs(seconds.clamp(1, 3600)));
     }
     let mut chunks = response.into_body().into_data_stream();
@@ -143,6 +143,18 @@ async fn to_error(response: Response) -> JobError {
     let first = first.ok().flatten().and_then(Result::ok).unwrap_or_default();
     let excerpt = String::from_utf8_lossy(&first[..first.len().min(EXCERPT_SIZE)]);
     JobError::new(format!("webhook has responded with {status} instead of 204: {excerpt:?}"))
+}
+
+fn retry_seconds(headers: &HeaderMap) -> Option<u64> {
+    let text = headers.get(RETRY_AFTER)?.to_str().ok()?.trim();
+    if !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit()) {
+        return Some(text.parse().unwrap_or(u64::MAX));
+    }
+    let time = httpdate::parse_http_date(text).ok()?;
+    // The clock of the server may differ from ours.
+    let now = headers.get(DATE).and_then(|date| httpdate::parse_http_date(date.to_str().ok()?).ok());
+    let delay = time.duration_since(now.unwrap_or_else(SystemTime::now)).unwrap_or_default();
+    Some(delay.as_secs() + u64::from(delay.subsec_nanos() > 0))
 }
 
 fn is_plain_http(url: &Uri) -> bool {

@@ -77,13 +77,25 @@ fn invalid_url_or_token_fails_at_the_start() {
 
 #[tokio::test]
 async fn error_has_the_delay_or_the_text_of_the_worker() {
-    let respond = async |Json(job): Json<JobBody<String>>| {
-        (StatusCode::TOO_MANY_REQUESTS, [("retry-after", job.value)], "x".repeat(201))
+    let respond = async |Json(job): Json<JobBody<(u16, String)>>| {
+        let headers = [("retry-after", job.value.1), ("date", "Sun, 06 Nov 1994 08:49:37 GMT".to_owned())];
+        (StatusCode::from_u16(job.value.0).unwrap(), headers, "x".repeat(201))
     };
     let handler = webhook(&serve(Router::new().route("/", post(respond))).await, "token").unwrap();
     let excerpt = format!("{:?}", "x".repeat(200));
-    for (header, end) in [("0", "after 1s"), ("120", "after 120s"), ("3601", "after 3600s"), ("soon", &excerpt)] {
-        let error = handler(Job::for_test("key", header)).await.unwrap_err();
+    for (status, header, end) in [
+        (429, "0", "after 1s"),
+        (429, "120", "after 120s"),
+        (429, "3601", "after 3600s"),
+        (429, "99999999999999999999999", "after 3600s"),
+        (503, "7", "after 7s"),
+        (503, "Sun, 06 Nov 1994 08:50:00 GMT", "after 23s"),
+        (429, "Sunday, 06-Nov-94 08:50:00 GMT", "after 23s"),
+        (429, "Sun Nov  6 08:00:00 1994", "after 1s"),
+        (429, "soon", &excerpt),
+        (500, "7", &excerpt),
+    ] {
+        let error = handler(Job::for_test("key", (status, header))).await.unwrap_err();
         assert!(error.to_string().ends_with(end), "{error}");
     }
 }
