@@ -1,6 +1,8 @@
 //! The builder of the router.
 
+use std::any::type_name;
 use std::fmt;
+use std::hash::{BuildHasher, Hash, RandomState};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,18 +12,22 @@ use axum::http::StatusCode;
 use axum::http::request::Parts;
 use axum::response::Response;
 use axum::routing::{MethodFilter, on};
+use distribute::error::CallError;
 use distribute::{Effect, Node};
-use futures_util::{FutureExt, Stream, StreamExt};
+use futures_util::{FutureExt, Stream, StreamExt, TryFutureExt};
 use schemars::{JsonSchema, SchemaGenerator};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::endpoint::{Action, Endpoint, Handler, Shared};
-use crate::failure::{Code, Failure, Rejection, json_response};
+use crate::failure::{Code, Failure, Rejection, Route, json_response};
 use crate::openapi::{self, Output, Signature};
 use crate::request::decode;
+use crate::rules::Rules;
 use crate::slots::{Slots, semaphore};
 use crate::stop::Stop;
+use crate::stream::unless_refused;
+use crate::warnings::WarningLimit;
 
 const DOCUMENT: &str = "openapi.json";
 
@@ -34,7 +40,15 @@ const MAX_TIMEOUT: Duration = Duration::from_secs(365 * 24 * 3600);
 /// handler, with the user and the decoded body. A valid header `traceparent` continues its trace. Only the handlers
 /// that you add are exposed.
 ///
-/// JavaScript rounds integers above 2^53, so send large ids as strings. NaN and infinite floats arrive as `null`.
+/// A route for `()` or [`Empty`](crate::Empty) accepts `{}`, `[]`, `null` and no body. A request without a body needs no
+/// `Content-Type`, unless it may come from a foreign page. NaN and infinite floats arrive as `null`.
+///
+/// # Rules
+///
+/// A request gets status 400 if it breaks a range, a length or a pattern of its schema, such as
+/// `#[schemars(range(min = 1))]`. Adding a route logs the warning `bridge does not enforce a rule of a request` for each other
+/// rule, such as `email`. The schema lacks the aliases of a field, so a value under an alias is not checked. In a
+/// pattern, `\w` and `\d` match only ASCII.
 ///
 /// # Security
 ///
@@ -46,7 +60,8 @@ const MAX_TIMEOUT: Duration = Duration::from_secs(365 * 24 * 3600);
 /// - If users share a key of a queue, put the user into each message id. Otherwise one user can suppress the message of
 ///   another.
 /// - An exposed bridge can run on a guest, whose credential then limits what it can do. It cannot reach entities from
-///   there.
+///   there. A gate allows each guest only 16 calls and 16 streams at once, so give the bridge a gate with a higher
+///   `rpc.max_handlers_per_peer`, `rpc.max_streams_per_peer` and `max_rate`.
 ///
 /// # Deployment
 ///
@@ -122,8 +137,20 @@ impl<U: Clone + PartialEq + Send + 'static> Bridge<U> {
 
     /// Sets the maximum number of open streams of equal users. By default, one user can have all streams, because it may stand
     /// for many clients.
+    ///
+    /// A new stream compares its user with each one that has a stream. For thousands of them, add [`hash_users`](Self::hash_users).
     pub fn max_streams_per_user(mut self, streams: usize) -> Self {
         self.shared.slots.max_per_user = Some(streams);
+        self
+    }
+
+    /// Lets [`max_streams_per_user`](Self::max_streams_per_user) find a user by its hash, in constant time.
+    pub fn hash_users(mut self) -> Self
+    where
+        U: Hash,
+    {
+        let hasher = RandomState::new();
+        self.shared.slots.hash = Box::new(move |user| hasher.hash_one(user));
         self
     }
 
@@ -140,8 +167,9 @@ impl<U: Clone + PartialEq + Send + 'static> Bridge<U> {
         T: Serialize + JsonSchema + 'static,
     {
         let output = Output::Value(SchemaGenerator::subschema_for::<T>);
-        let handler = erase(handler, |value| respond(StatusCode::OK, &value));
-        self.add(Signature::new::<R>(name, output), Action::Call(handler))
+        let signature = Signature::new::<R>(name, output);
+        let handler = erase(&signature, handler, |value| respond(StatusCode::OK, &value));
+        self.add(signature, Action::Call(handler))
     }
 
     /// Adds a route whose value is a `Result`, such as that of a method with an error type of its own.
@@ -161,11 +189,12 @@ impl<U: Clone + PartialEq + Send + 'static> Bridge<U> {
             value: SchemaGenerator::subschema_for::<T>,
             rejection: SchemaGenerator::subschema_for::<Rejection<E>>,
         };
-        let handler = erase(handler, |result| match result {
+        let signature = Signature::new::<R>(name, output);
+        let handler = erase(&signature, handler, |result| match result {
             Ok(value) => respond(StatusCode::OK, &value),
             Err(error) => respond(Code::Rejected.status(), &Rejection::new(error)),
         });
-        self.add(Signature::new::<R>(name, output), Action::Call(handler))
+        self.add(signature, Action::Call(handler))
     }
 
     /// Adds a route that responds with the stream of its handler, as server-sent events.
@@ -182,6 +211,9 @@ impl<U: Clone + PartialEq + Send + 'static> Bridge<U> {
     ///
     /// A response that ends without `end` or `failure` has also failed. A quiet stream has a comment every 15 seconds,
     /// so that clients and proxies see that it is alive.
+    ///
+    /// The data is ASCII, with escapes for other characters. If the stream is that of a call, the response waits up to 250 ms for its
+    /// first value. A callee that refuses the call in that time causes a status, and later a `failure` event.
     ///
     /// The effect in a `failure` event is always `unknown`, because the handler has run. A stream that only reads can
     /// simply start again, but it misses the values in between. A receiver that needs each message should use a queue.
@@ -215,8 +247,14 @@ impl<U: Clone + PartialEq + Send + 'static> Bridge<U> {
         E: Into<Failure>,
     {
         let output = Output::Events(SchemaGenerator::subschema_for::<T>);
-        let handler = erase(handler, |items| Ok(items.map(|item| encode(&item.map_err(Into::into)?)).boxed()));
-        self.add(Signature::new::<R>(name, output), Action::Events(handler))
+        let signature = Signature::new::<R>(name, output);
+        let mut handler =
+            erase(&signature, handler, |items| Ok(items.map(|item| encode(&item.map_err(Into::into)?)).boxed()));
+        // `TypeId` would need a further bound.
+        if type_name::<E>() == type_name::<CallError>() {
+            handler = Box::new(move |user, body| handler(user, body).and_then(unless_refused).boxed());
+        }
+        self.add(signature, Action::Events(handler))
     }
 
     #[track_caller]
@@ -242,17 +280,26 @@ impl<U: Clone + PartialEq + Send + 'static> Bridge<U> {
 
     /// Returns the router. Beside the routes it has only `GET /openapi.json`, which also needs authentication.
     ///
-    /// A request for an unknown route gets the plain 404 of axum, without JSON. Routes that you add to the router
-    /// yourself are not authenticated.
+    /// Routes that you add to the router yourself are not authenticated.
     pub fn router(self) -> Router {
         let document = (DOCUMENT.to_owned(), Action::Document(self.openapi()));
+        self.into_router(Some(document))
+    }
+
+    /// Returns the router without `GET /openapi.json`, so that it can be merged with the router of another bridge.
+    pub fn router_without_openapi(self) -> Router {
+        self.into_router(None)
+    }
+
+    fn into_router(self, document: Option<(String, Action<U>)>) -> Router {
         let routes = self.routes.into_iter().map(|(signature, action)| (signature.name, action));
         let shared = Arc::new(self.shared);
         let mut router = Router::new();
-        for (name, action) in routes.chain([document]) {
+        for (name, action) in routes.chain(document) {
             let path = format!("/{name}");
             let method = if name == DOCUMENT { MethodFilter::GET } else { MethodFilter::POST };
-            let endpoint = Arc::new(Endpoint { name: name.into(), action, shared: shared.clone() });
+            let route = Arc::new(Route { name, warnings: WarningLimit::default() });
+            let endpoint = Arc::new(Endpoint { route, action, shared: shared.clone() });
             let handler = async move |request: Request| endpoint.respond(request).await;
             // The endpoint rejects other methods itself, with a message.
             router = router.route(&path, on(method, handler.clone()).fallback(handler));
@@ -274,7 +321,7 @@ fn is_valid_name(name: &str) -> bool {
 }
 
 /// Puts a handler between the decoding of its request and the encoding of its value.
-fn erase<U, H, R, F, T, O>(handler: H, finish: fn(T) -> Result<O, Failure>) -> Handler<U, O>
+fn erase<U, H, R, F, T, O>(signature: &Signature, handler: H, finish: fn(T) -> Result<O, Failure>) -> Handler<U, O>
 where
     H: FnOnce(U, R) -> F + Clone + Send + Sync + 'static,
     R: DeserializeOwned,
@@ -282,8 +329,9 @@ where
     T: 'static,
     O: 'static,
 {
+    let rules = Rules::of(signature);
     Box::new(move |user, body| {
-        let work = decode(&body).map(|request| handler.clone()(user, request));
+        let work = decode(&body, rules.as_ref()).map(|request| handler.clone()(user, request));
         async move { finish(work?.await?) }.boxed()
     })
 }

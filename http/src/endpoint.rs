@@ -15,10 +15,10 @@ use futures_util::{FutureExt, TryFutureExt};
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep, timeout_at};
 
-use crate::failure::{Code, Failure, catch_panic, json_response};
+use crate::failure::{Code, Failure, Route, catch_panic, json_response};
 use crate::request::{check_head, discard, read_body};
 use crate::slots::Slots;
-use crate::stop::{Stop, until};
+use crate::stop::{ServerStop, Stop, until};
 use crate::stream::{EventStream, Items, in_trace};
 
 /// Time between two checks of the credentials of a stream.
@@ -47,7 +47,7 @@ pub(crate) struct Shared<U> {
 }
 
 pub(crate) struct Endpoint<U> {
-    pub(crate) name: Arc<str>,
+    pub(crate) route: Arc<Route>,
     pub(crate) action: Action<U>,
     pub(crate) shared: Arc<Shared<U>>,
 }
@@ -57,7 +57,7 @@ impl<U: Clone + PartialEq + Send + 'static> Endpoint<U> {
         let trace = request.headers().get("traceparent").and_then(|value| value.to_str().ok()?.parse().ok());
         let work = async {
             let result = catch_panic(self.run(request)).await;
-            result.unwrap_or_else(|failure| failure.respond(Some(&self.name)))
+            result.unwrap_or_else(|failure| failure.respond(Some(&self.route)))
         };
         in_trace(trace, work).await
     }
@@ -66,15 +66,18 @@ impl<U: Clone + PartialEq + Send + 'static> Endpoint<U> {
         let shared = &self.shared;
         let deadline = Instant::now() + shared.timeout;
         let (head, body) = request.into_parts();
+        // Only `serve` adds this extension.
+        let server = head.extensions.get::<ServerStop>().cloned();
+        let server = server.as_ref();
         match &self.action {
             Action::Call(handler) => {
-                let (user, body) = shared.accept(head, body, deadline).await?;
-                within(deadline, handler(user, body)).await
+                let (user, body) = until_cut(server, Effect::NotDone, shared.accept(head, body, deadline)).await?;
+                until_cut(server, Effect::Unknown, within(deadline, handler(user, body))).await
             }
             Action::Events(handler) => {
-                let (user, body) = shared.accept(head.clone(), body, deadline).await?;
-                // Only `serve` adds the signal of a server.
-                let stops = [&shared.drain, head.extensions.get().unwrap_or(&shared.drain)].map(Stop::clone);
+                let (user, body) =
+                    until_cut(server, Effect::NotDone, shared.accept(head.clone(), body, deadline)).await?;
+                let stops = [&shared.drain, server.map_or(&shared.drain, |server| &server.signal)].map(Stop::clone);
                 if stops.iter().any(Stop::is_set) {
                     return Err(Failure::shutdown());
                 }
@@ -82,7 +85,7 @@ impl<U: Clone + PartialEq + Send + 'static> Endpoint<U> {
                 let start = within(deadline, handler(user.clone(), body));
                 let items = until(stops.clone(), start).await??;
                 let interruption = until(stops, shared.clone().revocation(head, user)).unwrap_or_else(identity).boxed();
-                Ok(EventStream { route: self.name.clone(), items, interruption, slot }.start())
+                Ok(EventStream { route: self.route.clone(), items, interruption, slot }.start())
             }
             Action::Document(document) => {
                 shared.authenticate(head.clone(), deadline).await?;
@@ -95,7 +98,7 @@ impl<U: Clone + PartialEq + Send + 'static> Endpoint<U> {
 impl<U: PartialEq> Shared<U> {
     /// Returns the user and the body. Without valid credentials, a client gets no other failure.
     async fn accept(&self, head: Parts, body: Body, deadline: Instant) -> Result<(U, Vec<u8>), Failure> {
-        let checked = check_head(&head);
+        let checked = check_head(&head, &body);
         match (self.authenticate(head, deadline).await, checked) {
             (Ok(user), Ok(())) => Ok((user, read_body(body, self.max_body_size, deadline).await?)),
             (Err(failure), _) | (_, Err(failure)) => {
@@ -121,6 +124,16 @@ impl<U: PartialEq> Shared<U> {
             }
         }
     }
+}
+
+/// The server would cut the request at the same time, but without its effect and outside of the router's layers.
+async fn until_cut<T>(
+    server: Option<&ServerStop>,
+    effect: Effect,
+    work: impl Future<Output = Result<T, Failure>>,
+) -> Result<T, Failure> {
+    let Some(server) = server else { return work.await };
+    server.before_timeout(work).await.unwrap_or_else(|| Err(Failure::cut(effect)))
 }
 
 async fn within<T>(deadline: Instant, work: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {

@@ -13,13 +13,20 @@ use futures_util::FutureExt;
 use schemars::JsonSchema;
 use serde::Serialize;
 
-use crate::{JSON, TARGET};
+use crate::JSON;
+use crate::warnings::{WarningLimit, warn_limited};
+
+/// Characters that are kept of each end of an error of serde, which can quote the whole request.
+const KEPT_CHARACTERS: usize = 300;
 
 /// A request has failed. The client receives a status, and the JSON object `{code, message, effect}`.
 ///
 /// The [effect](Effect) is `not_done`, `unknown` or `done`. **A client must decide by the effect whether it can repeat
 /// a request, and never by the status**, because a proxy also sends statuses such as 503. If a response has no such
 /// body, its effect is unknown.
+///
+/// **A browser may send a request twice**, if its connection breaks before the response. The page learns only the result
+/// and the effect of the second one. So give each change an id, by which its handler recognizes a repetition.
 ///
 /// The constructors send their message as it is, and have the effect `NotDone` unless they state another. Plain axum
 /// handlers can also return a `Failure`.
@@ -31,30 +38,39 @@ use crate::{JSON, TARGET};
 /// warning `request failed` of the target `distribute::http`. An error that only describes a mistake in the request,
 /// with status 400 or 413, is sent as it is.
 ///
+/// Each route logs at most ten of these warnings in a minute, and further failures at the level debug. The field `omitted` of
+/// its next warning counts them.
+///
 /// # Statuses and codes
 ///
 /// | status | `code` | cause |
 /// |---|---|---|
-/// | 400 | `invalid` | The JSON, a key or a pattern is invalid. Also [`Failure::invalid`]. |
+/// | 400 | `invalid` | The JSON, a key or a pattern is invalid, or a value breaks a [rule](crate::Bridge#rules) of its schema. Also [`Failure::invalid`]. |
 /// | 401 | `unauthenticated` | [`Failure::unauthenticated`] |
 /// | 403 | `denied` | [`Failure::denied`] |
-/// | 404 | `not_found` | [`Failure::not_found`] |
+/// | 404 | `not_found` | [`Failure::not_found`], or an unknown route of [`serve`](crate::serve). |
 /// | 405 | `wrong_method` | The method is not `POST`, or not `GET` for the OpenAPI document. |
 /// | 408 | `too_slow` | The body has not arrived within the [timeout](crate::Bridge::timeout). |
-/// | 413 | `too_large` | The body exceeds a [limit of the bridge](crate::Bridge::max_body_size) or of the cluster. |
+/// | 409 | `conflict` | [`Failure::conflict`] |
+/// | 413 | `too_large` | The body exceeds a [limit of the bridge](crate::Bridge::max_body_size), or a message or an entity's state one of the cluster. |
 /// | 415 | `not_json` | The request lacks `Content-Type: application/json`, or its body is compressed. |
 /// | 422 | `rejected` | The `Err` of a [`try_call`](crate::Bridge::try_call), which is in the field `error`. |
+/// | 429 | `too_many_requests` | [`Failure::too_many_requests`] |
 /// | 502 | `failed` | Any other error of the cluster, a panic, or [`Failure::other`]. |
 /// | 503 | `unavailable` | Nothing was done, and a later attempt may succeed. For example, a queue is full. |
 /// | 504 | `timeout` | There was no response in time. |
-///
-/// A request for an unknown route does not reach the bridge, so it gets a 404 without JSON.
 #[derive(Debug)]
 pub struct Failure {
     code: Code,
     message: String,
     effect: Effect,
     cause: Option<Box<dyn Error + Send + Sync>>,
+}
+
+/// The route of a bridge, as the log of failures needs it.
+pub(crate) struct Route {
+    pub(crate) name: String,
+    pub(crate) warnings: WarningLimit,
 }
 
 /// The kind of a failure.
@@ -74,6 +90,8 @@ pub(crate) enum Code {
     Failed,
     Unavailable,
     Timeout,
+    Conflict,
+    TooManyRequests,
 }
 
 impl Code {
@@ -91,6 +109,8 @@ impl Code {
             Self::Failed => StatusCode::BAD_GATEWAY,
             Self::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
             Self::Timeout => StatusCode::GATEWAY_TIMEOUT,
+            Self::Conflict => StatusCode::CONFLICT,
+            Self::TooManyRequests => StatusCode::TOO_MANY_REQUESTS,
         }
     }
 }
@@ -150,6 +170,16 @@ impl Failure {
         Self::new(Code::NotFound, message)
     }
 
+    /// Status 409: the request contradicts the present state, for example because a name is taken.
+    pub fn conflict(message: impl fmt::Display) -> Self {
+        Self::new(Code::Conflict, message)
+    }
+
+    /// Status 429: the user has exceeded a limit, and should try again later.
+    pub fn too_many_requests(message: impl fmt::Display) -> Self {
+        Self::new(Code::TooManyRequests, message)
+    }
+
     /// Status 503: the same request may succeed later.
     pub fn unavailable(message: impl fmt::Display) -> Self {
         Self::new(Code::Unavailable, message)
@@ -183,17 +213,28 @@ impl Failure {
         Self::unavailable("the server is shutting down")
     }
 
+    pub(crate) fn cut(effect: Effect) -> Self {
+        Self::shutdown().with_effect(effect).with_cause("the request has exceeded the stop timeout of the server")
+    }
+
     pub(crate) fn with_cause(mut self, cause: impl Into<Box<dyn Error + Send + Sync>>) -> Self {
         self.cause = Some(cause.into());
         self
     }
 
+    /// Returns whether this is an error of the cluster without any effect.
+    pub(crate) fn is_refusal(&self) -> bool {
+        self.effect == Effect::NotDone && self.cause.is_some()
+    }
+
     /// Logs the cause, and returns the JSON for the client.
-    pub(crate) fn report(self, route: Option<&str>) -> String {
+    pub(crate) fn report(self, route: Option<&Route>) -> String {
         let mut message = self.message;
         if let Some(cause) = self.cause {
             let trace_id = TraceId::current().unwrap_or_else(TraceId::generate);
-            tracing::warn!(target: TARGET, route, %trace_id, error = &*cause as &dyn Error, "request failed");
+            let admitted = route.map_or_else(WarningLimit::admit_on_thread, |route| route.warnings.admit());
+            let route = route.map(|route| route.name.as_str());
+            warn_limited!(admitted, route, %trace_id, error = &*cause as &dyn Error, "request failed");
             message = format!("{message}; trace id {trace_id}");
         }
         let effect = match self.effect {
@@ -204,7 +245,7 @@ impl Failure {
         serde_json::to_string(&FailureBody { code: self.code, message, effect }).expect("all fields are texts")
     }
 
-    pub(crate) fn respond(self, route: Option<&str>) -> Response {
+    pub(crate) fn respond(self, route: Option<&Route>) -> Response {
         let mut response = json_response(self.code.status(), self.report(route));
         if response.status() == StatusCode::UNAUTHORIZED {
             response.headers_mut().insert(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
@@ -228,6 +269,15 @@ impl fmt::Display for Failure {
 impl Error for Failure {
     fn source(&self) -> Option<&(dyn Error + 'static)> {
         Some(self.cause.as_deref()?)
+    }
+}
+
+/// Returns the failure for a request, with a cause of limited length.
+pub(crate) fn invalid(subject: &str, cause: &str) -> Failure {
+    let mut offsets = cause.char_indices().map(|(offset, _)| offset);
+    match (offsets.nth(KEPT_CHARACTERS), offsets.nth_back(KEPT_CHARACTERS)) {
+        (Some(from), Some(to)) => Failure::invalid(format!("invalid {subject}: {}...{}", &cause[..from], &cause[to..])),
+        _ => Failure::invalid(format!("invalid {subject}: {cause}")),
     }
 }
 

@@ -38,10 +38,12 @@ mod bridge;
 mod endpoint;
 mod openapi;
 mod request;
+mod rules;
 mod server;
 mod slots;
 mod stop;
 mod stream;
+mod warnings;
 
 // Parts for handlers, pages and workers.
 mod auth;
@@ -55,13 +57,15 @@ mod classify;
 mod failure;
 mod values;
 
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
 use axum::http::header::CONTENT_TYPE;
 use axum::response::IntoResponse;
 
 pub use crate::auth::{bearer_token, localhost};
 pub use crate::bridge::Bridge;
 pub use crate::failure::Failure;
-pub use crate::server::serve;
+pub use crate::server::{serve, serve_with_stop_timeout};
 pub use crate::values::{Empty, Segment};
 #[cfg(feature = "entities")]
 pub use crate::webhook::{JobBody, webhook};
@@ -78,6 +82,12 @@ pub use crate::webhook::{JobBody, webhook};
 ///
 /// The option `headers` can be an object, or a function if your tokens expire.
 ///
+/// An integer of 2^53 or more arrives as a `BigInt`, and a request can contain one. A `Number` of that size may already be
+/// rounded, so it is sent as a float, which an integer field rejects.
+///
+/// A stream ends when the user leaves its page, because the browser keeps that page and its connections. If the user returns,
+/// that is a reconnect like any other.
+///
 /// The module has no dependencies, so a page with a build of its own can also copy it:
 ///
 /// ```js
@@ -93,6 +103,11 @@ const TARGET: &str = "distribute::http";
 
 const JSON: &str = "application/json";
 const EVENT_STREAM: &str = "text/event-stream";
+
+/// Locks a mutex whose value stays valid in a panic.
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
 
 /// The programs in the guide compile.
 #[cfg(doctest)]

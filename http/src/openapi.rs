@@ -2,6 +2,8 @@
 
 mod simplify;
 
+use std::collections::BTreeSet;
+
 use schemars::generate::SchemaSettings;
 use schemars::transform::{RecursiveTransform, ReplaceBoolSchemas, Transform};
 use schemars::{JsonSchema, Schema, SchemaGenerator};
@@ -14,14 +16,16 @@ use crate::{EVENT_STREAM, JSON};
 const SCHEMAS: &str = "#/components/schemas/";
 
 /// The failures of each route.
-const FAILURES: [Code; 10] = [
+const FAILURES: [Code; 12] = [
     Code::Invalid,
     Code::Unauthenticated,
     Code::Denied,
     Code::NotFound,
     Code::TooSlow,
+    Code::Conflict,
     Code::TooLarge,
     Code::NotJson,
+    Code::TooManyRequests,
     Code::Failed,
     Code::Unavailable,
     Code::Timeout,
@@ -31,7 +35,7 @@ type Describe = fn(&mut SchemaGenerator) -> Schema;
 
 pub(crate) struct Signature {
     pub(crate) name: String,
-    request: Describe,
+    pub(crate) request: Describe,
     output: Output,
 }
 
@@ -56,11 +60,12 @@ pub(crate) fn describe<'a>(routes: impl Iterator<Item = &'a Signature>) -> Value
     let mut reader = settings().for_deserialize().with_transform(RecursiveTransform(names.clone())).into_generator();
 
     let mut paths = Map::new();
+    let mut ids = BTreeSet::new();
     for (route, responses) in routes {
         let request =
             json!({ "required": true, "content": { JSON: { "schema": schema(&mut reader, route.request) } } });
-        let operation =
-            json!({ "operationId": route.name.replace('/', "."), "requestBody": request, "responses": responses });
+        let id = operation_id(&route.name, &mut ids);
+        let operation = json!({ "operationId": id, "requestBody": request, "responses": responses });
         paths.insert(format!("/{}", route.name), json!({ "post": operation }));
     }
     for (name, schema) in definitions(reader) {
@@ -76,6 +81,14 @@ pub(crate) fn describe<'a>(routes: impl Iterator<Item = &'a Signature>) -> Value
         // The token is optional, because `authenticate` may use other credentials.
         "security": [{ "bearer": [] }, {}],
     })
+}
+
+/// The routes `a/b` and `a.b` would have the same id, so the later one gets a number.
+fn operation_id(route: &str, taken: &mut BTreeSet<String>) -> String {
+    let plain = route.replace('/', ".");
+    let numbered = (2..).map(|number| format!("{plain}{number}"));
+    let mut candidates = [plain.clone()].into_iter().chain(numbered);
+    candidates.find(|candidate| taken.insert(candidate.clone())).expect("the candidates do not end")
 }
 
 fn settings() -> SchemaSettings {

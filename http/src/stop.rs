@@ -1,7 +1,10 @@
-//! The signal that ends streams.
+//! The signals that end streams and requests.
+
+use std::time::Duration;
 
 use distribute::{Effect, Node};
 use tokio::sync::watch;
+use tokio::time::sleep;
 
 use crate::Failure;
 
@@ -40,4 +43,27 @@ pub(crate) async fn until<T>([one, other]: [Stop; 2], work: impl Future<Output =
         result = work => return Ok(result),
     }
     Err(Failure::shutdown().with_effect(Effect::Unknown))
+}
+
+/// The stop of [`serve`](crate::serve), which each of its requests has as an extension.
+#[derive(Clone)]
+pub(crate) struct ServerStop {
+    pub(crate) signal: Stop,
+    /// Time after the signal for which requests continue.
+    pub(crate) timeout: Duration,
+}
+
+impl ServerStop {
+    /// Returns `None` if the work has not ended at the timeout.
+    pub(crate) async fn before_timeout<T>(&self, work: impl Future<Output = T>) -> Option<T> {
+        let timeout = async {
+            self.signal.clone().wait().await;
+            sleep(self.timeout).await;
+        };
+        tokio::select! {
+            biased;
+            result = work => Some(result),
+            () = timeout => None,
+        }
+    }
 }

@@ -4,6 +4,7 @@
 //! subscriptions would keep their memory.
 
 use std::convert::Infallible;
+use std::fmt::Write;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,7 +21,7 @@ use tokio::time::timeout;
 use tracing::Instrument;
 
 use crate::EVENT_STREAM;
-use crate::failure::{Code, Failure, catch_panic};
+use crate::failure::{Code, Failure, Route, catch_panic};
 use crate::slots::Slot;
 
 /// Longest silence. `bridge.js` gives up after three times as long.
@@ -31,6 +32,12 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Number of events that wait for the connection.
 const EVENT_CAPACITY: usize = 4;
+
+/// Size in bytes from which an event waits alone. A slow client would otherwise get old values.
+const LARGE_EVENT: usize = 4 << 10;
+
+/// Longest wait for the refusal of a streaming call, before the response starts.
+const REFUSAL_TIME: Duration = Duration::from_millis(250);
 
 const COMMENT: &str = ":\n\n";
 
@@ -46,7 +53,7 @@ pub(crate) type Items = BoxStream<'static, Result<String, Failure>>;
 pub(crate) struct EndsItself;
 
 pub(crate) struct EventStream {
-    pub(crate) route: Arc<str>,
+    pub(crate) route: Arc<Route>,
     pub(crate) items: Items,
     /// Completes when the stream must end.
     pub(crate) interruption: BoxFuture<'static, Failure>,
@@ -83,22 +90,54 @@ impl EventStream {
 }
 
 async fn forward(mut items: Items, sender: &mpsc::Sender<String>) -> Result<(), Failure> {
+    let mut needed = 1;
     loop {
+        // An item is taken only when there is room for it, so that it is as recent as possible.
+        let room = timeout(STALL_TIMEOUT, sender.reserve_many(needed)).await;
+        let permit = room.ok().and_then(|permits| permits.ok()?.next());
+        let permit = permit.ok_or_else(|| Failure::new(Code::TooSlow, "the client does not read its events"))?;
         let text = match timeout(KEEP_ALIVE_INTERVAL, items.next()).await {
             Ok(Some(item)) => event("item", &item?),
             Ok(None) => return Ok(()),
             Err(_) => COMMENT.to_owned(),
         };
-        if sender.send_timeout(text, STALL_TIMEOUT).await.is_err() {
-            return Err(Failure::new(Code::TooSlow, "the client does not read its events"));
-        }
+        needed = if text.len() < LARGE_EVENT { 1 } else { EVENT_CAPACITY };
+        permit.send(text);
     }
 }
 
+/// A callee does not confirm the start of a stream, so its refusal is the first item.
+pub(crate) async fn unless_refused(mut items: Items) -> Result<Items, Failure> {
+    match timeout(REFUSAL_TIME, items.next()).await {
+        Ok(Some(Err(failure))) if failure.is_refusal() => Err(failure),
+        Ok(Some(first)) => Ok(stream::iter([first]).chain(items).boxed()),
+        Ok(None) => Ok(stream::empty().boxed()),
+        Err(_) => Ok(items),
+    }
+}
+
+/// Writes only ASCII. Clients disagree on the encoding of a stream, and on the characters that end a line.
 fn event(name: &str, json: &str) -> String {
-    // A `RawValue` can have line breaks between its tokens.
-    let line = json.replace('\n', " ").replace('\r', "");
-    format!("event: {name}\ndata: {line}\n\n")
+    let mut text = String::with_capacity(name.len() + json.len() + "event: \ndata: \n\n".len());
+    text.extend(["event: ", name, "\ndata: "]);
+    let mut rest = json;
+    while let Some(index) = rest.bytes().position(|byte| !byte.is_ascii() || byte == b'\n' || byte == b'\r') {
+        let (plain, special) = rest.split_at(index);
+        let mut characters = special.chars();
+        text.push_str(plain);
+        match characters.next() {
+            // A `RawValue` can have line breaks between its tokens.
+            Some('\n' | '\r') | None => text.push(' '),
+            Some(character) => {
+                for unit in character.encode_utf16(&mut [0; 2]) {
+                    write!(text, "\\u{unit:04x}").expect("a string takes any text");
+                }
+            }
+        }
+        rest = characters.as_str();
+    }
+    text.extend([rest, "\n\n"]);
+    text
 }
 
 pub(crate) fn in_trace<F: Future>(trace: Option<TraceContext>, work: F) -> impl Future<Output = F::Output> {

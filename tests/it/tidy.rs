@@ -111,6 +111,8 @@ const HIDDEN_STATE: &[&str] = &[
     "src/connection/calls.rs",
     "src/util/handoff.rs",
     "src/transport/socket/batches.rs",
+    // The limit for warnings in `IntoResponse`, which has no context.
+    "http/src/warnings.rs",
     // Only in unit tests.
     "entities/src/queue/clock.rs",
     // Caches.

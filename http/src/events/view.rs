@@ -5,7 +5,8 @@ use futures_util::{Stream, StreamExt};
 use schemars::JsonSchema;
 use serde::Serialize;
 
-use crate::{Failure, TARGET};
+use crate::Failure;
+use crate::warnings::{WarningLimit, warn_limited};
 
 /// A change of a live view.
 ///
@@ -31,7 +32,7 @@ pub fn view<T>(watch: Watch<WatchEvent<T>>) -> impl Stream<Item = Result<ViewEve
     watch.map(|event| match event? {
         WatchEvent::Current(value) => Ok(ViewEvent::Current { value }),
         WatchEvent::CutOff(cause) => {
-            tracing::warn!(target: TARGET, error = &cause as &dyn std::error::Error, "view is cut off");
+            warn_limited!(WarningLimit::admit_on_thread(), error = &cause as &dyn std::error::Error, "view is cut off");
             Ok(ViewEvent::CutOff)
         }
     })

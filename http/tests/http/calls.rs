@@ -92,6 +92,22 @@ async fn only_posted_json_is_accepted() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn request_without_a_body_needs_a_type_only_from_a_foreign_page() {
+    let router = bridge(&node().await).call("ping", async |_, _: Empty| Ok(())).router();
+    let untyped = || Request::post("/ping").header("authorization", "Bearer user");
+    let of_page = || untyped().header("origin", "https://example.com");
+    for (head, status) in [
+        (untyped(), 200),
+        (untyped().header("content-type", "application/x-www-form-urlencoded"), 200),
+        (of_page().header("sec-fetch-site", "same-origin"), 200),
+        (of_page().header("sec-fetch-site", "same-site"), 415),
+        (of_page(), 415),
+    ] {
+        assert_eq!(send(&router, head, "").await.status(), status);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn size_of_body_is_limited_with_and_without_a_length() {
     let node = node().await;
     for (bridge, limit) in [(bridge(&node), 1 << 20), (bridge(&node).max_body_size(10), 10)] {

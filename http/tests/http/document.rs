@@ -50,3 +50,21 @@ async fn invalid_and_taken_names_panic() {
     }
     assert!(!panics("v1/Rooms.set-topic_2"));
 }
+
+#[tokio::test(start_paused = true)]
+async fn similar_names_have_different_ids() {
+    let handler = async |_, _: Empty| Ok(());
+    let document = bridge(&node().await).call("a/b", handler).call("a.b", handler).openapi();
+    assert_eq!(["/a/b", "/a.b"].map(|path| &document["paths"][path]["post"]["operationId"]), ["a.b", "a.b2"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn two_bridges_share_a_router() {
+    let node = node().await;
+    let handler = async |_, _: Empty| Ok(());
+    let public = bridge(&node).call("public", handler).router_without_openapi();
+    let router = bridge(&node).call("private", handler).router().merge(public);
+    for route in ["public", "private"] {
+        assert_eq!(send(&router, head(route), "{}").await.status(), 200);
+    }
+}

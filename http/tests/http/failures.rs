@@ -4,12 +4,13 @@ use std::collections::BTreeMap;
 
 use axum::response::IntoResponse;
 use distribute::error::{CallError, CodecError, SendError};
-use distribute::{Effect, Method};
-use distribute_entities::{Entities, MemoryStore, Queue, QueueError, Queues, StoreError};
+use distribute::{Effect, Message, Method};
+use distribute_entities::{Entities, MemoryStore, Queue, QueueError, Queues, StoreError, entity};
 use distribute_feeds::{Feed, FeedError};
 use distribute_http::{Empty, Failure};
 use kit::log::Log;
 use kit::{World, secs};
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::adapters::Counter;
@@ -18,10 +19,12 @@ use crate::client::{Reply, bridge, node, post};
 #[tokio::test]
 async fn errors_keep_their_effect_and_hide_their_text() {
     let secret = || "secret".to_owned();
-    let cases: [(Failure, _); 19] = [
+    let cases: [(Failure, _); 21] = [
         (Failure::invalid("no"), (400, "invalid", "not_done")),
         (Failure::denied("no"), (403, "denied", "not_done")),
         (Failure::not_found("no").with_effect(Effect::Done), (404, "not_found", "done")),
+        (Failure::conflict("no"), (409, "conflict", "not_done")),
+        (Failure::too_many_requests("no"), (429, "too_many_requests", "not_done")),
         (Failure::other(secret()), (502, "failed", "unknown")),
         (Failure::unavailable("no").with_effect(Effect::Unknown), (502, "failed", "unknown")),
         (CallError::NoSuchMethod(secret()).into(), (503, "unavailable", "not_done")),
@@ -118,4 +121,44 @@ async fn nested_value_is_accepted_or_invalid() {
     }
     statuses.dedup();
     assert_eq!(statuses, [200, 400]);
+}
+
+#[derive(Default, Serialize, Deserialize, Message)]
+#[message(tag = "note")]
+struct Note(String);
+
+#[entity]
+impl Note {
+    fn fill(&mut self, size: usize) {
+        self.0 = "x".repeat(size);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn large_state_is_too_large() {
+    let world = World::new(0);
+    let [web, host] = world.cluster(2).await.try_into().unwrap();
+    Entities::<Note>::new(&host).host(MemoryStore::new()).await.unwrap();
+    let note = Entities::<Note>::new(&web).get("a");
+    let router = bridge(&web).call("fill", async move |_, size| Ok(note.fill(size).await?)).router();
+    assert_eq!(post(&router, "fill", (1 << 20) - 8).await.status, 200);
+    assert_eq!(post(&router, "fill", 1 << 20).await.failure(), (413, "too_large", "unknown"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn each_route_has_ten_warnings_in_a_minute() {
+    let (log, _guard) = Log::capture(tracing::Level::WARN);
+    let fail = async |_, _: Empty| Err::<(), _>(Failure::other("planned"));
+    let router = bridge(&node().await).call("often", fail).call("rare", fail).router();
+    for _ in 0..100 {
+        post(&router, "often", "{}").await;
+        let _ = Failure::other("of a plain route").into_response();
+    }
+    tokio::time::sleep(secs(59)).await;
+    post(&router, "often", "{}").await;
+    post(&router, "rare", "{}").await;
+    tokio::time::sleep(secs(1)).await;
+    post(&router, "often", "{}").await;
+    let lines = log.lines();
+    assert_eq!((lines.len(), lines[21].field("omitted")), (22, "91"));
 }

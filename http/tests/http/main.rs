@@ -6,6 +6,7 @@ mod client;
 mod document;
 mod failures;
 mod outages;
+mod rules;
 mod server;
 mod streams;
 mod webhooks;

@@ -2,12 +2,14 @@
 
 use std::net::SocketAddr;
 
+use axum::Router;
 use axum::extract::ConnectInfo;
+use axum::http::StatusCode;
 use axum::http::request::Parts;
 use axum::response::sse::{Event, Sse};
 use axum::routing::post;
 use distribute::Method;
-use distribute_http::{Bridge, Empty, Failure, serve};
+use distribute_http::{Bridge, Empty, Failure, serve, serve_with_stop_timeout};
 use futures_util::stream;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};
@@ -93,4 +95,64 @@ async fn socket_keeps_few_events_for_a_client_that_does_not_read() {
         kilobytes += 1;
     }
     assert!((16..500).contains(&kilobytes), "{kilobytes}");
+}
+
+async fn start(router: Router) -> SocketAddr {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap();
+    tokio::spawn(serve(listener, router, std::future::pending::<()>()));
+    address
+}
+
+async fn rest(mut socket: impl AsyncReadExt + Unpin) -> String {
+    let mut text = String::new();
+    socket.read_to_string(&mut text).await.unwrap();
+    text
+}
+
+#[tokio::test]
+async fn request_finishes_within_the_stop_timeout_or_fails_with_its_effect() {
+    let node = node().await;
+    let (started, mut starts) = tokio::sync::mpsc::unbounded_channel();
+    let work = async move |(), seconds: u64| {
+        started.send(()).unwrap();
+        tokio::time::sleep(kit::secs(seconds)).await;
+        Ok("done")
+    };
+    let router = Bridge::new(&node, async |_| Ok(())).timeout(kit::secs(1000)).call("work", work).router();
+    let router = router.layer(tower_http::cors::CorsLayer::permissive());
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap();
+    let (stop, stopped) = oneshot::channel::<()>();
+    let server = tokio::spawn(serve_with_stop_timeout(listener, router, stopped, kit::secs(40)));
+    let mut sockets = Vec::new();
+    for body in ["39", "99", ""] {
+        let mut socket = send_head(address, "work").await;
+        socket.write_all(body.as_bytes()).await.unwrap();
+        if !body.is_empty() {
+            starts.recv().await;
+        }
+        sockets.push(socket);
+    }
+    tokio::time::pause();
+    drop(stop);
+    kit::within(kit::secs(41), server).await.unwrap();
+    for (socket, end) in sockets.into_iter().zip([r#""done""#, r#""effect":"unknown"}"#, r#""effect":"not_done"}"#]) {
+        let response = rest(socket).await;
+        assert!(response.ends_with(end) && response.contains("access-control-allow-origin"), "{response}");
+    }
+}
+
+#[tokio::test]
+async fn unknown_route_is_not_found_unless_the_router_has_a_fallback() {
+    let plain = || Router::new().route("/gone", post(StatusCode::NOT_FOUND));
+    for (router, route, has_failure) in
+        [(plain(), "typo", true), (plain(), "gone", false), (plain().fallback(StatusCode::NOT_FOUND), "typo", false)]
+    {
+        let mut socket = TcpStream::connect(start(router).await).await.unwrap();
+        socket.write_all(format!("POST /{route} HTTP/1.1\r\nconnection: close\r\n\r\n").as_bytes()).await.unwrap();
+        let response = rest(socket).await;
+        assert!(response.starts_with("HTTP/1.1 404"), "{response}");
+        assert_eq!(response.contains(r#""code":"not_found""#), has_failure, "{response}");
+    }
 }

@@ -4,10 +4,11 @@ use std::future::pending;
 use std::sync::{Arc, Mutex};
 
 use axum::Router;
+use distribute::Method;
 use distribute::error::CallError;
 use distribute_http::{Bridge, Empty, Failure};
 use futures_util::{StreamExt, stream};
-use kit::{millis, secs};
+use kit::{World, millis, secs};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -129,8 +130,10 @@ async fn drain_ends_open_and_starting_streams_but_no_calls() {
 
 #[tokio::test(start_paused = true)]
 async fn user_at_its_limit_leaves_streams_for_others() {
-    let (router, sources) = endless(bridge(&node().await).max_streams(3).max_streams_per_user(2));
-    for _ in 0..2 {
+    let node = node().await;
+    let [compared, hashed] = [bridge(&node), bridge(&node).hash_users()]
+        .map(|bridge| endless(bridge.max_streams(3).max_streams_per_user(2)));
+    for (router, sources) in [compared.clone(), compared, hashed.clone(), hashed] {
         let mut open = vec![Events::open(&router, "quiet").await, Events::open(&router, "busy").await];
         assert_eq!(post(&router, "quiet", "{}").await.message(), "the user has too many open streams");
         let mut other = head("quiet");
@@ -139,4 +142,47 @@ async fn user_at_its_limit_leaves_streams_for_others() {
         drop(open);
         sources.closed().await;
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn events_are_ascii() {
+    const TEXT: &str = "Zürich\u{85}\u{2028}😀\\ü";
+    let router =
+        bridge(&node().await).events("text", async |_, _: Empty| Ok(stream::iter([Ok::<_, Failure>(TEXT)]))).router();
+    assert_eq!(Events::open(&router, "text").await.item().await, TEXT);
+    let body = axum::body::to_bytes(send(&router, head("text"), "{}").await.into_body(), 1000).await.unwrap();
+    assert!(body.is_ascii());
+}
+
+#[tokio::test(start_paused = true)]
+async fn slow_reader_gets_recent_values_of_a_large_view() {
+    let started = Instant::now();
+    let views =
+        move || stream::repeat_with(move || Ok::<_, Failure>((started.elapsed().as_secs(), "x".repeat(50_000))));
+    let router = bridge(&node().await).events("view", async move |_, _: Empty| Ok(views())).router();
+    let mut events = Events::open(&router, "view").await;
+    for _ in 0..10 {
+        sleep(secs(1)).await;
+        let taken = events.item().await[0].as_u64().unwrap();
+        assert_eq!(started.elapsed().as_secs() - taken, 1);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn refused_streaming_call_has_a_status() {
+    const QUIET: Method<(), u32> = Method::new("quiet");
+    let (web, callee) = World::new(0).pair().await;
+    let name = callee.name().clone();
+    let follow = async move |_, _: Empty| Ok(web.call_stream(&name, QUIET, ()).idle_timeout(None).await?);
+    let router = bridge(&callee).events("follow", follow).router();
+    assert_eq!(post(&router, "follow", "{}").await.failure(), (503, "unavailable", "not_done"));
+
+    let late = async |(), mut items: distribute::rpc::StreamSender<u32>| {
+        sleep(secs(10)).await;
+        items.send(1).await.unwrap();
+    };
+    callee.handle_stream(QUIET, late).unwrap();
+    let mut events = timeout(millis(300), Events::open(&router, "follow")).await.unwrap();
+    assert_eq!(events.item().await, 1);
+    assert_eq!(events.next().await.0, "end");
 }

@@ -1,0 +1,129 @@
+//! One connection of the server, and the time limit for each of its states.
+
+use std::future::pending;
+use std::io;
+use std::net::SocketAddr;
+use std::pin::{Pin, pin};
+use std::sync::Mutex;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use axum::body::Bytes;
+use axum::extract::{ConnectInfo, Request};
+use axum::http::Version;
+use axum::{BoxError, Router};
+use hyper::body::{Body, Frame, Incoming, SizeHint};
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use hyper_util::server::conn::auto::Builder;
+use socket2::{SockRef, TcpKeepalive};
+use tokio::net::TcpStream;
+use tokio::time::{Instant, Sleep, sleep, sleep_until};
+use tower_service::Service;
+
+use crate::stop::ServerStop;
+use crate::{TARGET, lock};
+
+/// Longest wait for the head of the next request. Most proxies close an idle connection after 60 s. If this server were first,
+/// they could lose a request.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(75);
+
+/// Longest time without progress within a request or a response.
+const PROGRESS_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Time after the stop timeout in which the failures of the last requests are written.
+const LAST_WRITE_TIME: Duration = Duration::from_millis(250);
+
+/// Limit for the head of a request, and for the unsent bytes from which hyper takes no further event.
+const BUFFER_SIZE: usize = 64 << 10;
+
+pub(super) async fn serve(socket: TcpStream, client: SocketAddr, router: Router, stop: ServerStop) {
+    if let Err(error) = configure(&socket) {
+        tracing::debug!(target: TARGET, %error, "cannot set the options of a socket");
+    }
+    let last_request = Mutex::new(None);
+    let service = service_fn(|request: Request<Incoming>| {
+        *lock(&last_request) = Some((request.version(), Instant::now()));
+        let mut request = request.map(|body| TimedBody { body, timer: None });
+        request.extensions_mut().insert(ConnectInfo(client));
+        router.clone().call(request)
+    });
+    let mut builder = Builder::new(TokioExecutor::new());
+    builder.http1().timer(TokioTimer::new()).header_read_timeout(IDLE_TIMEOUT).max_buf_size(BUFFER_SIZE);
+    let mut connection = pin!(builder.serve_connection_with_upgrades(TokioIo::new(socket), service));
+    tokio::select! {
+        biased;
+        _ = connection.as_mut() => return,
+        () = idle(&last_request) => {}
+        () = stop.signal.clone().wait() => {}
+    }
+    if lock(&last_request).is_none() {
+        return;
+    }
+    connection.as_mut().graceful_shutdown();
+    let stop = ServerStop { timeout: stop.timeout.saturating_add(LAST_WRITE_TIME), ..stop };
+    if stop.before_timeout(connection).await.is_none() {
+        tracing::debug!(target: TARGET, %client, "server stops with an unfinished response");
+    }
+}
+
+/// Returns when there was no new request for some time. The timer of hyper covers only HTTP/1, and starts only when the first
+/// bytes have shown that version. Another crate can turn on HTTP/2.
+async fn idle(last_request: &Mutex<Option<(Version, Instant)>>) {
+    let mut deadline = Instant::now() + IDLE_TIMEOUT;
+    while Instant::now() < deadline {
+        sleep_until(deadline).await;
+        let last = *lock(last_request);
+        match last {
+            Some((Version::HTTP_2, started)) => deadline = started + IDLE_TIMEOUT,
+            Some(_) => pending().await,
+            None => {}
+        }
+    }
+}
+
+fn configure(socket: &TcpStream) -> io::Result<()> {
+    socket.set_nodelay(true)?;
+    let socket = SockRef::from(socket);
+    // Finds a client that has vanished while it waits for a response.
+    let keep_alive = TcpKeepalive::new().with_time(PROGRESS_TIMEOUT / 2);
+    #[cfg(any(target_os = "linux", target_os = "macos", windows))]
+    let keep_alive = keep_alive.with_interval(PROGRESS_TIMEOUT / 12);
+    socket.set_tcp_keepalive(&keep_alive)?;
+    #[cfg(target_os = "linux")]
+    {
+        socket.set_tcp_notsent_lowat(16 << 10)?;
+        socket.set_tcp_user_timeout(Some(PROGRESS_TIMEOUT))?;
+    }
+    Ok(())
+}
+
+/// The body of a request, which fails if its reader waits in vain.
+struct TimedBody {
+    body: Incoming,
+    /// Present while the reader waits.
+    timer: Option<Pin<Box<Sleep>>>,
+}
+
+impl Body for TimedBody {
+    type Data = Bytes;
+    type Error = BoxError;
+
+    fn poll_frame(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
+        if let Poll::Ready(frame) = Pin::new(&mut self.body).poll_frame(context) {
+            self.timer = None;
+            return Poll::Ready(frame.map(|frame| frame.map_err(Into::into)));
+        }
+        let timer = self.timer.get_or_insert_with(|| Box::pin(sleep(PROGRESS_TIMEOUT)));
+        ready!(timer.as_mut().poll(context));
+        Poll::Ready(Some(Err(format!("no part of it has arrived within {PROGRESS_TIMEOUT:?}").into())))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
+    }
+}

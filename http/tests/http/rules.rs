@@ -1,0 +1,139 @@
+//! A request obeys its schema.
+
+#![allow(dead_code, reason = "the handlers do not read their requests")]
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use distribute_http::Empty;
+use kit::log::Log;
+use schemars::JsonSchema;
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use crate::client::{bridge, node, post};
+
+#[derive(Default, Deserialize, JsonSchema)]
+#[serde(default)]
+struct Order {
+    #[schemars(range(min = 1, max = 9_007_199_254_740_992_i64))]
+    pieces: i64,
+    #[schemars(length(min = 2, max = 3), pattern("^[^x]*$"))]
+    code: Option<String>,
+    #[schemars(length(max = 2), inner(range(max = 0.1)))]
+    shares: Vec<f32>,
+    tags: BTreeSet<u8>,
+    shapes: BTreeMap<u8, Shape>,
+    size: Option<Größe>,
+    any: Option<Untagged>,
+    #[serde(alias = "children")]
+    parts: Vec<Self>,
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(tag = "kind")]
+enum Shape {
+    Line {
+        #[schemars(range(max = 5))]
+        size: f64,
+    },
+    Circle {
+        size: f32,
+    },
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(untagged)]
+enum Untagged {
+    Size(Größe),
+    Character(char),
+    Name(#[schemars(length(max = 5))] String),
+    Pair([u8; 2]),
+    Triple(u8, u8, #[schemars(range(max = 3))] u8),
+    Short(i16),
+    Long(#[schemars(range(min = 0))] i64),
+    Numbered {
+        id: u32,
+        #[schemars(range(max = 5))]
+        size: u32,
+    },
+    Named {
+        id: String,
+        size: u32,
+    },
+}
+
+#[derive(Deserialize, JsonSchema)]
+enum Größe {
+    Any,
+    Small(#[schemars(range(max = 5))] u32),
+    Large(#[schemars(range(min = 6))] u32),
+}
+
+#[tokio::test(start_paused = true)]
+async fn each_rule_holds_on_both_sides_of_its_limit() {
+    let router = bridge(&node().await).call("order", async |_, _: Order| Ok(())).router();
+    let shape = |kind: &str, size: f64| json!({ "1": { "kind": kind, "size": size } });
+    for (field, valid, invalid, message) in [
+        ("pieces", json!(1), json!(0), "pieces: expected at least 1"),
+        ("pieces", json!(1_i64 << 53), json!((1_i64 << 53) + 1), "pieces: expected at most"),
+        ("code", json!("éé"), json!("é"), "code: expected at least 2 characters"),
+        ("code", json!("ééé"), json!("aaaa"), "code: expected at most 3 characters"),
+        ("code", Value::Null, json!("ax"), "code: expected the pattern"),
+        ("shares", json!([0, 0]), json!([0, 0, 0]), "shares: expected at most 2 items"),
+        ("shares", json!([0.1]), json!([0, 0.11]), "shares[1]: expected at most 0.1"),
+        ("tags", json!([1, 2]), json!([1, 1]), "tags: expected no equal items"),
+        ("shapes", shape("Circle", 3e38), shape("Circle", 1e39), "shapes.1.size: expected a number that fits"),
+        ("shapes", shape("Line", 5.0), shape("Line", 5.5), "shapes.1.size: expected at most 5"),
+        ("size", json!({ "Small": 5 }), json!({ "Small": 6 }), "size.Small: expected at most 5"),
+        ("size", json!({ "Large": 6 }), json!({ "Large": 5 }), "size.Large: expected at least 6"),
+        ("parts", json!([{}]), json!([[-5]]), "parts[0]: expected an object"),
+        ("any", json!("Enter"), json!("Escape"), "any: expected at most"),
+        ("any", json!([1, 2, 3]), json!([1, 2, 4]), "expected at most"),
+        ("any", json!(40_000), json!(-40_000), "any: expected at least"),
+        ("any", json!({ "id": "x", "size": 9 }), json!({ "id": 1, "size": 9 }), "any.size: expected at most 5"),
+        ("parts", json!([{ "size": "Any" }]), json!([{}, { "pieces": -5 }]), "parts[1].pieces: expected at least 1"),
+    ] {
+        let reply = post(&router, "order", json!({ field: valid })).await;
+        assert_eq!(reply.status, 200, "{valid}: {reply:?}");
+        let reply = post(&router, "order", json!({ field: invalid })).await;
+        assert!(reply.status == 400 && reply.message().contains(message), "{invalid}: {reply:?}");
+    }
+    assert_eq!(post(&router, "order", json!({ "children": [], "unknown": 1 })).await.status, 200);
+    let nested = r#"{"parts":["#.repeat(60) + &"]}".repeat(60);
+    assert_eq!(post(&router, "order", nested).await.status, 200);
+}
+
+#[tokio::test(start_paused = true)]
+async fn rule_that_is_not_enforced_causes_a_warning() {
+    #[derive(Deserialize, JsonSchema)]
+    struct Account {
+        #[schemars(email)]
+        address: String,
+        #[schemars(pattern("^(?!root)"))]
+        name: String,
+    }
+
+    let node = node().await;
+    let (log, _guard) = Log::capture(tracing::Level::WARN);
+    let _ = bridge(&node).call("order", async |_, _: Order| Ok(())).call("join", async |_, _: Account| Ok(()));
+    let rules: Vec<_> =
+        log.lines().iter().map(|line| format!("{} {}", line.field("route"), line.field("rule"))).collect();
+    assert_eq!(rules, ["join format: \"email\"", "join pattern: ^(?!root)"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn route_without_arguments_accepts_each_way_to_send_nothing() {
+    let router = bridge(&node().await)
+        .call("unit", async |_, (): ()| Ok(()))
+        .call("empty", async |_, _: Empty| Ok(()))
+        .call("optional", async |_, _: Option<u8>| Ok(()))
+        .router();
+    for route in ["unit", "empty"] {
+        for (body, status) in
+            [("", 200), ("\n", 200), ("null", 200), ("{ }", 200), ("[]", 200), ("0", 400), ("nu ll", 400)]
+        {
+            assert_eq!(post(&router, route, body).await.status, status, "{route}: {body:?}");
+        }
+    }
+    assert_eq!(post(&router, "optional", "{}").await.status, 400);
+}
