@@ -5,18 +5,23 @@
 
     sockets      large bodies, and a shutdown with open streams
     stalls       a client that reads nothing loses its socket after 60 s; slow and quiet ones keep theirs
+    idle         each state of a connection has a time limit
+    view         a slow client gets recent values of a large view
     browser      Chromium behind nginx; exits with 77 without them
+    pages        the page of the guide in Chromium, with links, large integers and a connection that breaks
+    proxy        the Python of the guide notices a crash behind nginx; exits with 77 without it
+    overlap      the worker of the guide runs a job once, although a deployment posts it again
     schema       openapi-spec-validator and schemathesis
-    python       a generated client, and httpx-sse
+    python       a generated client, httpx-sse and requests
     typescript   a generated client, and the JavaScript module; needs npm
     worker       10,000 jobs, while the worker, the bridge and the host are killed
     memory       100,000 calls and 10,000 abandoned streams
 
-`schema` and `python` need the packages in requirements.txt.
+`schema`, `python` and `proxy` need the packages in requirements.txt.
 """
 
-import collections, concurrent.futures, contextlib, http.client, json, os, pathlib, resource, shutil, socket, subprocess, sys
-import tempfile, time, uuid
+import collections, concurrent.futures, contextlib, http.client, http.server, json, os, pathlib, re, resource, shutil, socket
+import subprocess, sys, tempfile, threading, time, types, uuid
 
 HERE = pathlib.Path(__file__).resolve().parent
 sys.dont_write_bytecode = True
@@ -37,6 +42,21 @@ def reserve_port():
     holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
     holder.bind(("127.0.0.1", 0))
     return holder.getsockname()[1]
+
+
+def from_guide(language, word):
+    """Returns the block of code that contains a word."""
+    blocks = re.findall(f"```{language}\n(.*?)```", (HERE / "../../docs/guide/http.md").read_text(), re.DOTALL)
+    [block] = [block for block in blocks if word in block]
+    return block
+
+
+def serve_in_thread(handler):
+    """Returns the URL."""
+    server = http.server.ThreadingHTTPServer(("127.0.0.1", 0), handler)
+    threading.Thread(target=server.serve_forever, daemon=True).start()
+    cleanup.callback(server.shutdown)
+    return f"http://127.0.0.1:{server.server_port}"
 
 
 def kill(process):
@@ -129,12 +149,49 @@ def check_stalls():
     print(f"a stalled client loses its socket after {seconds:.0f} s")
 
 
+def check_idle():
+    server = Server()
+    head = b"POST /plain HTTP/1.1\r\ncontent-length: 2\r\n\r\n"
+    states = {"silent": (b"", 75), "version": (b"PRI", 75), "head": (head[:30], 75), "body": (head + b"x", 60), "idle": (head + b"xx", 75)}
+    quiet = post(server.connect(), "endless/values", {})
+
+    def seconds_until_close(sent):
+        with socket.create_connection(("127.0.0.1", server.port), TIMEOUT) as connection:
+            began = time.monotonic()
+            connection.sendall(sent)
+            while connection.recv(1000):
+                pass
+            return time.monotonic() - began
+
+    times = concurrent.futures.ThreadPoolExecutor(len(states)).map(seconds_until_close, [sent for sent, _ in states.values()])
+    for (state, (_, limit)), seconds in zip(states.items(), times):
+        assert limit - 1 < seconds < limit + 10, (state, seconds)
+    server.call("publish", {"key": "a", "number": 1})
+    assert next(line for line in quiet if line.startswith(b"event:")) == b"event: item\n"
+    print("connections without progress are closed, and a quiet stream stays")
+
+
+def check_view():
+    connection = Server().connect()
+    connection.sock = socket.socket()
+    connection.sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 8 << 10)  # a slow link holds little
+    connection.sock.connect(("127.0.0.1", connection.port))
+    response = post(connection, "endless/view", {})
+    rest, ages = b"", []
+    while len(ages) < 15:
+        *lines, rest = (rest + response.read(5000)).split(b"\n")
+        ages += [time.time() - json.loads(line[6:])[0] for line in lines if line.startswith(b"data: ")]
+        time.sleep(0.1)  # 50 kB/s
+    assert max(ages) < 6, ages
+    print(f"at 50 kB/s, a view of 50 kB is up to {max(ages):.1f} s old")
+
+
 def check_schema():
     server = Server("host")
     server.save_document()
     run("openapi-spec-validator", "openapi.json")
     checks = "not_a_server_error,status_code_conformance,content_type_conformance,response_schema_conformance,unsupported_method"
-    options = ["--seed", "1", "--max-examples", "50", "--exclude-path-regex", "endless", "--phases", "coverage,fuzzing"]
+    options = ["--seed", "1", "--max-examples", "50", "--exclude-path-regex", "endless|readings", "--phases", "coverage,fuzzing"]
     options += ["--header", "authorization: Bearer token", "--suppress-health-check", "too_slow"]
     run("schemathesis", "run", "openapi.json", "--url", server.url, "--checks", checks, *options)
 
@@ -145,8 +202,9 @@ def check_python():
     run("openapi-python-client", "generate", "--path", "openapi.json", "--meta", "none", "--fail-on-warning")
     sys.path.append(os.getcwd())
     from bridge_client import AuthenticatedClient, models
-    from bridge_client.api.default import echo, heap, order, publish, raise_, remove
+    from bridge_client.api.default import echo, heap, mark, note, order, publish, raise_, remove, stroke
     from httpx_sse import connect_sse
+    import requests
 
     client = AuthenticatedClient(server.url, "token", timeout=TIMEOUT)
     part = {"id": str(uuid.uuid4()), "key": "a", "number": 1, "read": "text", "shape": {"kind": "circle", "radius": 1.5}}
@@ -156,6 +214,20 @@ def check_python():
     fields = {"shape": {"kind": "label", "key": "b", "number": 2}, "fill": fill, "sizes": {"1": "Large"}}
     echoed = echo.sync(client=client, body=models.DrawingInput.from_dict({**part, **fields}))
     assert fields.items() <= echoed.to_dict().items() and echoed.shape.kind == "label"
+    sent = {"width": 2, "is_dashed": True, "kind": "circle", "radius": 1.5}
+    returned = stroke.sync(client=client, body=models.StrokeInputCircle.from_dict(sent))
+    assert (returned.width, returned.is_dashed, returned.radius) == (2, True, 1.5)
+    sent = {"layer": 1, "kind": "circle", "radius": 1.5, "tool": "Brush", "hairs": 3}
+    returned = mark.sync(client=client, body=types.SimpleNamespace(to_dict=lambda: sent))
+    assert (returned.layer, returned.radius, returned.hairs) == (1, 1.5, 3)
+    returned = note.sync(client=client, body=models.NoteInputTextInput(page=1, text="a"))
+    assert (returned.page, returned.text) == (1, "a")
+    assert server.post("stroke", {**sent, "width": -5})[0] == 400
+
+    text = "Zürich\x85\u2028😀"
+    lines = requests.post(f"{server.url}/once", json={**part, "read": text}, headers=HEADERS, stream=True).iter_lines(decode_unicode=True)
+    assert json.loads(next(line for line in lines if line.startswith("data: "))[6:])["written"] == text
+    assert requests.post(f"{server.url}/heap", headers={"authorization": "Bearer token"}).status_code == 200
     assert heap.sync(client=client, body=models.EmptyInput()) > 0
     entry = models.EntryInput(key="é\u2028\n", number=7)
     assert raise_.sync(client=client, body=entry) == 0
@@ -239,6 +311,41 @@ def check_worker():
     print(f"all {count} jobs have run in order, in {len(runs)} runs")
 
 
+def check_overlap():
+    guide, posts, runs = {}, [], []
+    exec(from_guide("python", "run_once"), guide)
+    may_end = threading.Event()
+
+    def work(number):
+        runs.append(f"start {number}")
+        if number == 1:
+            may_end.wait(TIMEOUT)
+        runs.append(f"end {number}")
+
+    class Worker(http.server.BaseHTTPRequestHandler):
+        def do_POST(self):
+            job = json.loads(self.rfile.read(int(self.headers["content-length"])))
+            posts.append(job["value"])
+            guide["run_once"](job, work)
+            with contextlib.suppress(ConnectionError):  # the first bridge has stopped
+                self.send_response_only(204)
+                self.end_headers()
+
+    webhook = f"webhook={serve_in_thread(Worker)}/"
+    host = Server("host")
+    old = Server(host.join, webhook)
+    for number in (1, 2):
+        host.call("order", {"key": "a", "number": number})
+    until("the job starts", lambda: runs)
+    old.process.stdin.close()
+    Server(host.join, webhook)
+    until("the job is posted again", lambda: posts == [1, 1])
+    may_end.set()
+    until("the next job ends", lambda: "end 2" in runs)
+    assert runs == ["start 1", "end 1", "start 2", "end 2"], runs
+    print("the repetition of a running job waits for its first run")
+
+
 def check_memory():
     server = Server()
     server.call("publish", {"key": "a", "number": 1})
@@ -262,12 +369,13 @@ def check_memory():
 
 
 def start_nginx(upstream):
-    """Returns the URLs of the site and of a foreign page. The proxy has its default buffering."""
+    """Returns the URLs of the site, of a foreign page, and of the site with HTTP/1.1. The proxy has its default buffering."""
     nginx = shutil.which("nginx", path=f"{os.environ['PATH']}:/usr/sbin")
     if not (nginx and shutil.which("openssl")):
         sys.exit(77)
     run(*"openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=test -keyout key -out cert".split())
-    site, foreign = reserve_port(), reserve_port()
+    site, foreign, plain = reserve_port(), reserve_port(), reserve_port()
+    pathlib.Path("guide.html").write_text('<a href="#">next</a>' + from_guide("html", "bridge.js"))
     directories = " ".join(f"{use}_temp_path {use};" for use in ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"])
     pathlib.Path("nginx.conf").write_text(f"""
         daemon off; master_process off; pid pid; error_log stderr crit; events {{}}
@@ -275,17 +383,91 @@ def start_nginx(upstream):
             access_log requests; {directories} ssl_certificate cert; ssl_certificate_key key;
             server {{ listen 127.0.0.1:{site} ssl http2; location / {{ proxy_pass {upstream}; }} }}
             server {{ listen 127.0.0.1:{foreign} ssl; default_type text/html; return 200 foreign; }}
+            server {{
+                listen 127.0.0.1:{plain};
+                location /guide.html {{ root .; }}
+                location / {{ proxy_pass {upstream}; }}
+            }}
         }}""")
     start(nginx, "-p", os.getcwd(), "-c", "nginx.conf")
     until("nginx listens", pathlib.Path("pid").exists)
-    return f"https://127.0.0.1:{site}", f"https://127.0.0.1:{foreign}"
+    return f"https://127.0.0.1:{site}", f"https://127.0.0.1:{foreign}", f"http://127.0.0.1:{plain}"
+
+
+def check_proxy():
+    server = Server()
+    *_, site = start_nginx(server.url)
+    client = start(sys.executable, "-u", "-c", "import sys; sys.stderr = sys.stdout\n" + from_guide("python", "httpx").replace("http://127.0.0.1:8080", site))
+    assert "reset" in client.stdout.readline()
+    kill(server.process)
+    assert client.wait(TIMEOUT) == 1 and "RuntimeError: the stream has broken off" in client.stdout.read()
+    print("the client of the guide fails after a crash behind nginx")
+
+
+class Dropper(http.server.BaseHTTPRequestHandler):
+    """Serves the module, and closes the connection instead of its first response to a call."""
+
+    protocol_version = "HTTP/1.1"
+    bodies = []
+
+    def do_GET(self):
+        self.respond((HERE / "../src/bridge.js").read_bytes(), "text/javascript")
+
+    def do_POST(self):
+        self.bodies.append(self.rfile.read(int(self.headers["content-length"])))
+        self.close_connection = len(self.bodies) == 1
+        if not self.close_connection:
+            self.respond(b"null", "application/json")
+
+    def respond(self, body, content_type):
+        self.send_response_only(200)
+        self.send_header("content-type", content_type)
+        self.send_header("content-length", len(body))
+        self.end_headers()
+        self.wfile.write(body)
+
+
+def check_pages():
+    driver = start_driver()
+    server = Server()
+    *_, site = start_nginx(server.url)
+    server.call("publish", {"key": "a", "number": 0})
+    page = Browser(driver, f"{site}/guide.html?0")
+
+    def execute(script):
+        return request("POST", f"{page.session}/execute/sync", {"script": script, "args": []})["value"]
+
+    for number in range(1, 10):
+        page.shows("#readings", f"a,{number - 1}")
+        execute(f"window.isKept = true; document.querySelector('a').href = '?{number}'")
+        server.call("publish", {"key": "a", "number": number})
+        began = time.monotonic()
+        page.click("a")
+        page.shows("#readings", f"a,{number}")
+        assert time.monotonic() - began < 30, f"load {number} waits for a connection"
+    request("POST", f"{page.session}/back", {})
+    assert execute("return window.isKept"), "the browser has not kept the page"
+    server.call("publish", {"key": "a", "number": 10})
+    page.shows("#readings", "a,10")
+
+    module = """const { call, events } = await import("/bridge.js"), options = { headers: { authorization: "Bearer token" } };"""
+    assert execute(module + """return String(await call("/next", 2n ** 53n, options))""") == str(2**53 + 1)
+    assert execute(module + """return call("/next", 2 ** 53, options).catch(failure => failure.code)""") == "invalid"
+    mistyped = """return events("/raedings", {}, { ...options, onReconnect() {} }).next().catch(failure => failure.code)"""
+    assert execute(module + mistyped) == "not_found"
+
+    request("POST", f"{page.session}/url", {"url": serve_in_thread(Dropper)})
+    execute(module + """await call("/order", { id: crypto.randomUUID() })""")
+    [first, second] = Dropper.bodies
+    assert first == second
+    print("ten pages load in one tab, a kept one resumes, integers are exact, and a repeated call has the same id")
 
 
 def check_browser():
     driver = start_driver()
     publisher = Server()
     bridge = Server(publisher.join)
-    site, foreign = start_nginx(bridge.url)
+    site, foreign, _ = start_nginx(bridge.url)
     for key in "abc":
         publisher.call("publish", {"key": key, "number": 1})
     page = Browser(driver, site)

@@ -15,6 +15,7 @@ const id = "67e55044-10b1-426f-9247-bb680e5fe0c8";
 const part = { id, ...entry, read: "text", details: [1], shape: { kind: "circle", radius: 1.5 } } as const;
 
 check((await POST("/echo", { body: { ...part, parts: [part] } })).data?.parts?.[0].written, "text");
+check((await POST("/stroke", { body: { width: 2, kind: "point" } })).data?.is_dashed, false);
 check(typeof (await POST("/heap", { body: {} })).data, "number");
 check((await POST("/raise", { body: entry })).data, 0);
 const { error } = await POST("/raise", { body: entry });

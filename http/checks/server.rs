@@ -5,10 +5,11 @@
 use std::alloc::System;
 use std::collections::BTreeMap;
 use std::path::Path;
+use std::time::SystemTime;
 
 use axum::http::request::Parts;
 use axum::response::Html;
-use axum::routing::get;
+use axum::routing::{get, post};
 use axum::{BoxError, Router};
 use cap::Cap;
 use distribute::node::NodeBuilder;
@@ -45,6 +46,51 @@ struct Drawing {
     details: Value,
     fill: Option<Fill>,
     sizes: Option<BTreeMap<u8, Größe>>,
+}
+
+#[derive(Serialize, Deserialize, JsonSchema)]
+struct Stroke {
+    #[schemars(range(min = 1))]
+    width: i32,
+    #[serde(default)]
+    is_dashed: bool,
+    #[serde(flatten)]
+    shape: Shape,
+}
+
+#[derive(Serialize, Deserialize, JsonSchema)]
+struct Mark {
+    layer: u8,
+    #[serde(flatten)]
+    shape: Shape,
+    #[serde(flatten)]
+    tool: Tool,
+}
+
+#[derive(Serialize, Deserialize, JsonSchema)]
+#[serde(tag = "tool")]
+enum Tool {
+    Pen,
+    Brush { hairs: u8 },
+}
+
+#[derive(Serialize, Deserialize, JsonSchema)]
+struct Note {
+    page: u8,
+    #[serde(flatten)]
+    content: Content,
+}
+
+#[derive(Serialize, Deserialize, JsonSchema)]
+#[serde(untagged)]
+enum Content {
+    Entry(Entry),
+    Text(Text),
+}
+
+#[derive(Serialize, Deserialize, JsonSchema)]
+struct Text {
+    text: String,
 }
 
 #[derive(Clone, Serialize, Deserialize, JsonSchema)]
@@ -100,11 +146,17 @@ impl Record {
     }
 }
 
+/// Returns the present time in seconds, with 50 kB.
+fn large_view() -> Result<(f64, String), Failure> {
+    let time = SystemTime::UNIX_EPOCH.elapsed().map_err(Failure::other)?;
+    Ok((time.as_secs_f64(), "x".repeat(50_000)))
+}
+
 fn router(node: &'static Node) -> Result<Router, BoxError> {
     // A browser also adds the cookie to the requests of a page on another port.
     let authenticate = async |head: Parts| {
         let has_cookie = head.headers.get("cookie").is_some_and(|cookie| cookie == "login=1");
-        if has_cookie || bearer_token(&head)? == TOKEN {
+        if has_cookie || [TOKEN, "demo"].contains(&bearer_token(&head)?) {
             Ok(())
         } else {
             Err(Failure::unauthenticated("unknown token"))
@@ -116,6 +168,10 @@ fn router(node: &'static Node) -> Result<Router, BoxError> {
     let queues = Queues::new(node);
     let router = Bridge::new(node, authenticate)
         .call("echo", async |(), drawing: Drawing| Ok(drawing))
+        .call("stroke", async |(), stroke: Stroke| Ok(stroke))
+        .call("mark", async |(), mark: Mark| Ok(mark))
+        .call("note", async |(), note: Note| Ok(note))
+        .call("next", async |(), number: u64| Ok(number.wrapping_add(1)))
         .call("heap", async |(), _: Empty| Ok(HEAP.allocated()))
         .try_call("raise", async move |(), Entry { key, number }| Ok(record(key).raise(number).await?))
         .call("publish", async move |(), Entry { key, number }| Ok(publisher.publish(&key, &number)?))
@@ -125,8 +181,15 @@ fn router(node: &'static Node) -> Result<Router, BoxError> {
         .events("best", async move |(), key| Ok(events::view(record(key).best().watch_events()).take(1)))
         .events("endless/map", async move |(), _: Empty| Ok(events::latest(LEVELS.latest(node, "**").await?)))
         .events("endless/values", async move |(), _: Empty| Ok(events::values(LEVELS.subscribe(node, "**").await?)))
+        .events("endless/view", async |(), _: Empty| Ok(stream::repeat_with(large_view)))
+        // The routes of the guide.
+        .call("report", async |(), _: Value| Ok(()))
+        .events("readings", async move |(), _: Empty| Ok(events::latest(LEVELS.latest(node, "**").await?)))
         .router();
-    Ok(router.route("/", get(Html(include_str!("page.html")))).route("/bridge.js", get(javascript)))
+    Ok(router
+        .route("/plain", post(async |body: String| body))
+        .route("/", get(Html(include_str!("page.html"))))
+        .route("/bridge.js", get(javascript)))
 }
 
 #[tokio::main]
