@@ -84,7 +84,7 @@ impl Timelines {
     }
 }
 
-/// What the earlier owners of a shard have left.
+/// The times in the records of a shard's earlier owners.
 #[derive(Default)]
 pub(super) struct Found {
     /// The last series with a message, and the time of its last send.
