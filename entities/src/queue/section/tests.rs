@@ -1,6 +1,7 @@
 //! The limits of a section, on both sides.
 
 mod random;
+mod takeovers;
 
 use std::ops::Range;
 

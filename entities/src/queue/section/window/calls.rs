@@ -249,17 +249,22 @@ impl Window {
         self.holder(worker).on_contact(now);
         match request {
             FromWorker::Announce(_) => self.detach(id, Departure::Lost, now),
-            FromWorker::Take(accepted) => self.on_take(id, accepted, now),
+            FromWorker::Take(accepted) => self.on_take(id, worker, accepted, now),
             FromWorker::Outcomes(outcomes) => self.on_outcomes(id, worker, outcomes, now),
-            FromWorker::Heartbeat(number) => {
-                self.mark_long_jobs(worker, now);
-                let changes = self.changes;
-                // A later one would wait for later changes, and on a slow store forever.
-                self.call(id).heartbeat.get_or_insert((number, changes));
-            }
+            FromWorker::Heartbeat(number) => self.on_heartbeat(id, worker, number, now),
             FromWorker::Stopping => self.holder(worker).on_stopping(),
             FromWorker::Accompanied(position) => self.on_accompanied(id, worker, position),
         }
+    }
+
+    fn on_heartbeat(&mut self, id: CallId, worker: WorkerId, number: u64, now: Millis) {
+        self.mark_long_jobs(worker, now);
+        if self.has_waiting_outcome(worker) {
+            return;
+        }
+        let changes = self.changes;
+        // A later one would wait for later changes, and on a slow store forever.
+        self.call(id).heartbeat.get_or_insert((number, changes));
     }
 
     fn on_announce(&mut self, id: CallId, announcement: Announcement, now: Millis) {
@@ -276,7 +281,7 @@ impl Window {
         self.stop_awaiting(worker, now);
     }
 
-    fn on_take(&mut self, id: CallId, accepted: Offer, now: Millis) {
+    fn on_take(&mut self, id: CallId, worker: WorkerId, accepted: Offer, now: Millis) {
         let Call { turn: Turn::Idle, terms, .. } = self.calls[&id] else { return };
         let (is_suspect, count, max_crashes) = match accepted {
             Offer::Alone => (true, 1, u8::MAX),
@@ -288,7 +293,8 @@ impl Window {
         }
         let mut taken = Vec::new();
         let mut size = 0;
-        let mut awaited_changes = 0;
+        // The next host waits only for the workers that the store lists.
+        let mut awaited_changes = self.holder(worker).listed_by();
         while taken.len() < count
             && let Some(position) = self.next_for(id, is_suspect)
         {

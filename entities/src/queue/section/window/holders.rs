@@ -51,6 +51,8 @@ pub(super) struct Holder {
     call: Option<CallId>,
     /// The number in its last announcement.
     last_call: u64,
+    /// Number of the change that adds it to the annex.
+    listed_by: u64,
     min_grace: Millis,
     /// Start of the grace. It is `None` until the host has a lease, because the worker could not call before.
     contact: Option<Millis>,
@@ -100,6 +102,10 @@ impl Holder {
     /// Returns whether the worker has announced the call with this number, or a later one.
     pub(super) fn has_announced(&self, call: u64) -> bool {
         self.last_call >= call
+    }
+
+    pub(super) fn listed_by(&self) -> u64 {
+        self.listed_by
     }
 
     pub(super) fn add_job(&mut self, position: Position, started: Millis) {
@@ -200,6 +206,12 @@ impl Window {
             || matches!(self.claimed.get(&position), Some(Claimed { outcome: Some(Outcome::Done), .. }))
     }
 
+    /// Returns whether an outcome of a worker waits until its message is read. No save has it before that, so the worker must
+    /// keep it for the next host.
+    pub(super) fn has_waiting_outcome(&self, worker: WorkerId) -> bool {
+        self.claimed.values().any(|claimed| claimed.worker == worker && claimed.outcome.is_some())
+    }
+
     pub(super) fn mark_long_jobs(&mut self, worker: WorkerId, now: Millis) {
         let lacks_marks = self.lacks_marks;
         let mut needs_save = false;
@@ -246,7 +258,8 @@ impl Window {
             self.detach(earlier, Departure::Lost, now);
         }
         self.changes += u64::from(!self.holders.contains_key(&worker));
-        let holder = self.holders.entry(worker).or_default();
+        let holder =
+            self.holders.entry(worker).or_insert_with(|| Holder { listed_by: self.changes, ..Holder::default() });
         holder.node = Some(node);
         holder.last_call = call;
         holder.min_grace = min_grace;
@@ -461,7 +474,8 @@ impl Window {
 
     fn forget_if_idle(&mut self, worker: WorkerId) {
         let holder = &self.holders[&worker];
-        if holder.call.is_none() && holder.is_idle() && !self.inherited.awaited.contains(&worker) {
+        let is_idle = holder.call.is_none() && holder.is_idle() && !self.has_waiting_outcome(worker);
+        if is_idle && !self.inherited.awaited.contains(&worker) {
             self.changes += u64::from(holder.node.is_some());
             self.holders.remove(&worker);
         }

@@ -13,7 +13,8 @@ impl Window {
             let Some(worker) = self.holder_of(*position) else { continue };
             assert!(self.holders[&worker].jobs.contains_key(position), "a running message is a job of its worker");
         }
-        for position in self.claimed.keys() {
+        for (position, claimed) in &self.claimed {
+            assert!(self.holders.contains_key(&claimed.worker), "the next host waits for the worker of a claim");
             let place = self.entries.get(position).map_or(Place::Behind, |entry| entry.place);
             assert_eq!(place, Place::Behind, "no other worker can take a claimed message");
         }
