@@ -16,6 +16,7 @@ use std::convert::Infallible;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use distribute::__companion::BackoffPolicy;
 use distribute::Node;
 use distribute::node::LeaseClock;
 use tokio::sync::{Notify, watch};
@@ -39,6 +40,9 @@ use crate::store::{DynStore, Record, RecordRemoval, RecordScan};
 const MAX_SIZE: u64 = 64 << 20;
 
 const STORE_TIMEOUT: Duration = Duration::from_secs(10);
+
+const AFTER_FAILURE: BackoffPolicy =
+    BackoffPolicy { operation: "forward messages", first: Duration::from_millis(50), longest: Duration::from_secs(2) };
 
 /// Time after a failed scan of gained shards. A store that lacks records may get them with an update of its server.
 const PAUSE_AFTER_FAILURE: Duration = Duration::from_secs(1);

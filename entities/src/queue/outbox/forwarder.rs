@@ -12,7 +12,7 @@ use tokio::time::{Instant, timeout_at};
 use super::obstacles::{Obstacle, RefusedMessage};
 use super::reader::{Limits, Next, Reader};
 use super::waiting::Waiting;
-use super::{Lane, Outbox};
+use super::{AFTER_FAILURE, Lane, Outbox};
 use crate::error::explain;
 use crate::queue::item::{GUEST_PAGE_LEN, Items, MessageId, PAGE_LEN};
 use crate::queue::name::SectionKey;
@@ -21,8 +21,6 @@ use crate::queue::stored::{HoldId, Millis};
 use crate::queue::{QueueError, TARGET};
 use crate::shards::Epochs;
 
-const AFTER_FAILURE: BackoffPolicy =
-    BackoffPolicy { operation: "forward messages", first: Duration::from_millis(50), longest: Duration::from_secs(2) };
 const AFTER_REFUSAL: BackoffPolicy = BackoffPolicy { longest: Duration::from_secs(30), ..AFTER_FAILURE };
 
 /// Bytes of a lane for each further millisecond before a key is tried again. The reader passes its records after each try.
@@ -115,10 +113,14 @@ impl Forwarder {
     /// Returns false if the lane has no records to send.
     async fn step(&mut self) -> Result<bool, QueueError> {
         let epochs = self.outbox.epochs.borrow().clone();
-        let has_other_shards = std::mem::replace(&mut self.epochs, epochs) != self.epochs;
-        if has_other_shards {
-            let _ = self.outbox.resume(&self.epochs).await;
+        let has_other_shards = epochs != self.epochs;
+        if has_other_shards
+            && let Err(error) = self.outbox.resume(&epochs).await
+            && !error.is_permanent()
+        {
+            return Err(error.into());
         }
+        self.epochs = epochs;
         for obstacle in [Obstacle::Lasting, Obstacle::Full] {
             if has_other_shards {
                 self.with_lane(|lane| lane.unblock_all(obstacle));

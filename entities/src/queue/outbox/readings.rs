@@ -7,12 +7,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::time::Duration;
 
+use distribute::__companion::Backoff;
 use tokio::time::sleep;
 
 use super::outgoing::{DELAYED_PREFIX, PREFIX, Stamp};
 use super::timeline::{Found, Now};
 use super::waiting::Waiting;
-use super::{Outbox, STORE_TIMEOUT, within};
+use super::{AFTER_FAILURE, Outbox, STORE_TIMEOUT, within};
 use crate::error::StoreError;
 use crate::lock;
 use crate::queue::TARGET;
@@ -26,8 +27,6 @@ const READING_PREFIX: &str = "outbox-time/";
 
 /// The start of that prefix and of [`DELAYED_PREFIX`].
 const TIMED_PREFIX: &str = "outbox-";
-
-const PAUSES_BEFORE_RETRIES: [Duration; 2] = [Duration::from_millis(50), Duration::from_millis(500)];
 
 fn record_of(shard: u16, reading: Reading) -> Record {
     let name = format!("{READING_PREFIX}{:016x}/{:012x}/{shard:03x}", reading.series, reading.time);
@@ -46,12 +45,18 @@ impl Outbox {
         lock(&self.timelines).remaining(waiting, self.now())
     }
 
-    /// Returns the place in the order for the messages of a write that starts next.
+    /// Returns the place in the order for the messages of a write that starts next. Like that write, it waits while the store
+    /// is unavailable.
     pub(crate) async fn stamp(&self, shard: u16, epoch: u64, sequence: u64) -> Stamp {
         if !lock(&self.timelines).has(shard, epoch) {
             // The scan of all gained shards may take seconds.
             let epoch = self.epochs.borrow().get(&shard).copied().unwrap_or(epoch);
-            let _ = self.start_timelines(&[(shard, epoch)].into()).await;
+            let mut backoff = Backoff::of_weak(self.requests.node(), AFTER_FAILURE);
+            while let Err(error) = self.start_timelines(&[(shard, epoch)].into()).await
+                && !error.is_permanent()
+            {
+                backoff.wait(&error).await;
+            }
         }
         let reading = lock(&self.timelines).reading(shard, self.now());
         let Reading { series, time, .. } = reading.expect("the shard has got a timeline");
@@ -64,16 +69,13 @@ impl Outbox {
         self.start_timelines(epochs).await
     }
 
-    /// If the store keeps failing, the shards start new series, so that their saves can continue.
+    /// After a permanent error, the shards start new series, so that their saves can continue.
     async fn start_timelines(&self, epochs: &Epochs) -> Result<(), StoreError> {
         let gained = lock(&self.timelines).of_other_epochs(epochs);
-        let mut result = self.find(&gained).await;
-        for pause in PAUSES_BEFORE_RETRIES {
-            if result.as_ref().is_err_and(|error| !error.is_permanent()) {
-                sleep(pause).await;
-                result = self.find(&gained).await;
-            }
-        }
+        let result = match self.find(&gained).await {
+            Err(error) if !error.is_permanent() => return Err(error),
+            result => result,
+        };
         let owned = self.epochs.borrow().clone();
         for (shard, epoch) in &gained {
             let mut timelines = lock(&self.timelines);

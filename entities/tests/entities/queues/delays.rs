@@ -172,21 +172,21 @@ async fn outage_does_not_change_the_order_of_an_entity_that_moves() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn failed_scan_of_a_new_host_does_not_change_the_order() {
+async fn failed_scans_of_a_new_host_do_not_change_the_order() {
     let cluster = Cluster::new().await;
     let (first, senders) = host_senders(&cluster, 2).await;
     senders.get("a").remind(2, secs(60)).await.unwrap();
     first.node.shutdown().await;
 
     let second = Member::start(&cluster, 3).await;
-    let until = Instant::now() + millis(300);
+    let until = Instant::now() + secs(20);
     second.store.set_faults(move |operation| {
         let is_scan = matches!(operation, StoreOperation::ScanRecords(scan) if scan.start.starts_with("outbox"));
         (is_scan && Instant::now() < until).then(|| Fault::Fail(StoreError::Unavailable("planned".to_owned())))
     });
     let senders = Entities::<Sender>::new(&second.node);
     senders.host(second.store.clone()).await.unwrap();
-    senders.get("a").remind(1, Duration::ZERO).await.unwrap();
+    senders.get("a").remind(1, Duration::ZERO).timeout(secs(30)).await.unwrap();
     sleep(secs(100)).await;
     let host = Member::host(&cluster, 1).await;
     assert_eq!(Inbox::of(&host.queues.consumer(NUMBERS, "a")).rest().await, [1, 2]);
