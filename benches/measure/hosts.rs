@@ -48,6 +48,18 @@ pub fn enter(mtu: u16) -> std::io::Result<()> {
     Err(command.exec())
 }
 
+/// Like [`enter`], but all processes share one namespace, whose only device is a loopback with this MTU.
+pub fn enter_loopback(mtu: u16) -> std::io::Result<()> {
+    if std::env::var_os(OWN_ADDRESS).is_some() {
+        return Ok(());
+    }
+    let mut command = near_command("sh");
+    command.env(OWN_ADDRESS, Ipv4Addr::LOCALHOST.to_string()).env_remove(FAR_COMMAND);
+    command.args(["-c", &format!("ip link set lo mtu {mtu} up && exec \"$@\""), "sh"]);
+    command.arg(std::env::current_exe()?).args(std::env::args_os().skip(1));
+    Err(command.exec())
+}
+
 /// Returns the command that runs a program as the near end, in new namespaces without devices.
 pub fn near_command(program: impl AsRef<OsStr>) -> Command {
     let mut unshare = Command::new("unshare");

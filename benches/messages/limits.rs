@@ -5,12 +5,13 @@
 
 use std::process::{Command, ExitCode};
 
-use distribute::Node;
+use distribute::{Bytes, Message, Node};
 use kit::World;
 use measure::callgrind::Callgrind;
 use measure::child::{Process, answer, read};
 
-use crate::load::{Body, Event, Form, Order, Pattern, RECEIVERS, Readers, UncheckedEvent, Workload};
+use crate::events::{Event, UncheckedEvent};
+use crate::load::{Body, Form, Order, Pattern, RECEIVERS, Readers, Workload};
 use crate::ours;
 
 /// The argument of this mode.
@@ -67,18 +68,20 @@ pub(crate) async fn run_child() {
             Form::Struct => run::<Order>(&nodes, workload).await,
             Form::Named => run::<Event>(&nodes, workload).await,
             Form::Unchecked => run::<UncheckedEvent>(&nodes, workload).await,
+            Form::Ready { .. } => run::<Bytes>(&nodes, workload).await,
         }
     }
 }
 
 /// Runs one round to warm up, and a second one on request.
-async fn run<B: Body>(nodes: &[Node], workload: Workload) {
+async fn run<B: Body + Message>(nodes: &[Node], workload: Workload) {
     let mut readers = Readers::new();
     for (index, node) in nodes[..RECEIVERS].iter().enumerate() {
-        (0..workload.readers(index)).for_each(|_| readers.add(ours::subscribe::<B>(node, workload)));
+        ours::subscribe::<B>(node, workload, index, &mut readers).await;
     }
+    let sender = ours::sender::<B>(nodes[RECEIVERS].clone(), workload);
     let mut round = async || {
-        let responses = ours::send::<B>(nodes[RECEIVERS].clone(), workload, MESSAGES).await;
+        let responses = sender(MESSAGES).await.unwrap();
         answer(responses + readers.collect().await);
     };
     round().await;

@@ -1,27 +1,32 @@
-//! Messages, broadcasts, feeds and requests of an ordinary program, compared with NATS. Needs Linux and `nats-server`.
+//! Messages, broadcasts, feeds and requests of an ordinary program, compared with NATS and zenoh. Needs Linux and
+//! `nats-server`.
 //!
 //! ```text
-//! cargo bench --bench messages              all workloads, about five minutes
+//! cargo bench --bench messages              all workloads, about ten minutes
 //! cargo bench --bench messages -- --check   fails if the instructions of a workload have risen; needs only `valgrind`
-//! cargo bench --bench messages -- feeds     only feeds
-//! cargo bench --bench messages -- send_all  the workloads whose names contain this text
+//! cargo bench --bench messages -- feeds     latency, first reads and memory of feeds
+//! cargo bench --bench messages -- send_all  the workloads whose names contain this text, or one of several
 //!   --rounds N     rounds of about 0.4 s in which the libraries take turns; default 11
-//!   --loopback     without the two network namespaces, which need `unshare`, `nsenter` and `ip`
+//!   --zenoh        adds zenoh, whose first build takes minutes. All processes then share a namespace, and use its loopback
+//!   --beside FILE  adds another build of this benchmark, to measure a change
+//!   --loopback     without network namespaces, which need `unshare`, `nsenter` and `ip`
 //!   --count        prints instructions, packets, system calls and page faults per delivery; needs `valgrind`.
 //!                  The instructions of nats-server are not included
-//!   --plot FILE    draws the ratios as SVG
+//!   --plot FILE    draws the ratios to NATS as SVG
 //! ```
 //!
 //! Each library has one sending process and three receiving ones, each with two workers. The link between them has an MTU of
 //! 1500. The server of NATS uses TLS, and runs beside the receivers. A round ends when each receiver has decoded its last
 //! message. Ratios are medians of the rounds, with their quartiles.
 
+mod events;
 mod feeds;
 mod limits;
 mod load;
 mod nats;
 mod ours;
 mod process;
+mod zenoh;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -33,7 +38,7 @@ use measure::rounds::take_turns;
 use measure::{child, counts, hosts, machine, ratios};
 
 use crate::load::{Pattern, Workload};
-use crate::process::{MessagePipeline, Sample};
+use crate::process::{Access, MessagePipeline, Sample};
 
 const MTU: u16 = 1500;
 
@@ -41,17 +46,34 @@ const MTU: u16 = 1500;
 const ROUND_TIME: f64 = 0.4;
 const WARM_UP_ROUNDS: usize = 3;
 
-const HEADER: &str = "\
-| workload | deliveries per second | NATS | ratio (quartiles) | lost (NATS) |
-|---|---:|---:|---:|---:|";
-
 #[derive(Default)]
 struct Options {
-    filter: String,
+    filters: Vec<String>,
     rounds: usize,
     is_loopback: bool,
     is_counting: bool,
+    has_zenoh: bool,
+    beside: Option<PathBuf>,
     plot: Option<PathBuf>,
+}
+
+impl Options {
+    fn selects(&self, name: &str) -> bool {
+        self.filters.is_empty() || self.filters.iter().any(|filter| name.contains(filter))
+    }
+}
+
+/// A column of the table.
+struct Peer<'a> {
+    name: &'static str,
+    /// Returns `None` if it has no such workload.
+    start: Box<dyn Fn(Workload) -> Option<MessagePipeline> + 'a>,
+}
+
+impl<'a> Peer<'a> {
+    fn new(name: &'static str, start: impl Fn(Workload) -> Option<MessagePipeline> + 'a) -> Self {
+        Self { name, start: Box::new(start) }
+    }
 }
 
 fn options() -> Option<Options> {
@@ -63,9 +85,11 @@ fn options() -> Option<Options> {
             "--rounds" => options.rounds = arguments.next()?.parse().ok().filter(|rounds| *rounds > 0)?,
             "--count" => options.is_counting = true,
             "--loopback" => options.is_loopback = true,
+            "--zenoh" => options.has_zenoh = true,
+            "--beside" => options.beside = Some(arguments.next()?.into()),
             "--plot" => options.plot = Some(arguments.next()?.into()),
             unknown if unknown.starts_with('-') => return None,
-            _ => options.filter = argument,
+            _ => options.filters.push(argument),
         }
     }
     Some(options)
@@ -85,7 +109,9 @@ fn main() -> ExitCode {
         return limits::check();
     }
     let Some(options) = options() else {
-        eprintln!("usage: cargo bench --bench messages -- [FILTER] [--rounds N] [--loopback] [--count] [--plot FILE]");
+        eprintln!(
+            "usage: cargo bench --bench messages -- [FILTER].. [--rounds N] [--zenoh] [--beside FILE] [--loopback] [--count] [--plot FILE]"
+        );
         return ExitCode::FAILURE;
     };
     let Some((program, version)) = nats::find_server() else {
@@ -93,11 +119,16 @@ fn main() -> ExitCode {
         eprintln!("skipped: {}", measure::nats_server::MISSING);
         return ExitCode::SUCCESS;
     };
-    if !options.is_loopback {
-        hosts::enter(MTU).expect("cannot run `unshare`; try --loopback");
-    }
+    // Cargo has no network in a namespace.
+    let zenoh = options.has_zenoh.then(zenoh::Program::build);
+    let (entered, network) = match (options.is_loopback, options.has_zenoh) {
+        (true, _) => (Ok(()), "loopback".to_owned()),
+        (false, true) => (hosts::enter_loopback(MTU), format!("loopback with MTU {MTU}")),
+        (false, false) => (hosts::enter(MTU), format!("MTU {MTU}")),
+    };
+    entered.expect("cannot run `unshare`; try --loopback");
     let server = nats::Server::start(program, "");
-    let mut workloads = Workload::all().filter(|workload| workload.to_string().contains(&options.filter)).peekable();
+    let workloads = Vec::from_iter(Workload::all().filter(|workload| options.selects(&workload.to_string())));
     if options.is_counting {
         println!("{}", counts::HEADER);
         for workload in workloads {
@@ -106,86 +137,105 @@ fn main() -> ExitCode {
         }
         return ExitCode::SUCCESS;
     }
-    let network = if options.is_loopback { "loopback".to_owned() } else { format!("MTU {MTU}") };
     let conditions = format!("{}, {network}, {version}, {} rounds", machine::describe(), options.rounds);
     println!("{conditions}\n");
-    if feeds::FEEDS.contains(&options.filter) {
+    if options.selects(feeds::FEEDS) {
         feeds::run(&server, options.rounds);
         println!();
     }
-    if workloads.peek().is_none() {
+    if workloads.is_empty() {
         return ExitCode::SUCCESS;
     }
-    let own = std::env::current_exe().unwrap();
-    let mut pipelines = [MessagePipeline::start(None, &own), MessagePipeline::start(Some(&server), &own)];
-    println!("{HEADER}");
-    let mut chart: Vec<Bars> = Vec::new();
-    for workload in workloads {
-        let samples = measure(&mut pipelines, workload, options.rounds);
-        let ratios = print_row(workload, &samples[0], &samples[1]);
-        if let Pattern::GroupCall { callers } = workload.pattern {
-            let service = Workload { pattern: Pattern::Service { callers }, ..workload };
-            compare_with_service(&mut pipelines[0], [workload, service], options.rounds);
-        }
-        let (label, variant) = workload.names();
-        match chart.last_mut() {
-            _ if matches!(workload.pattern, Pattern::SendEach | Pattern::Broadcast { .. }) => {}
-            Some(last) if last.label == label => last.bars.push((variant, ratios)),
-            _ => chart.push(Bars { label, bars: vec![(variant, ratios)] }),
-        }
+    let mut peers = vec![
+        Peer::new("NATS", |workload| Some(start(Access::Nats(server.access.clone()), workload))),
+        Peer::new("our send or service", |workload| Some(start(Access::ours(), plainer(workload)?))),
+    ];
+    if let Some(zenoh) = &zenoh {
+        peers.push(Peer::new("zenoh, callback", |workload| zenoh.start(workload, zenoh::Handler::Callback)));
+        peers.push(Peer::new("zenoh, channel", |workload| zenoh.start(workload, zenoh::Handler::Channel)));
     }
-    if let Some(path) = options.plot {
+    if let Some(program) = &options.beside {
+        peers
+            .push(Peer::new("other build", |workload| Some(MessagePipeline::start(program, Access::ours(), workload))));
+    }
+    let chart = print_table(&workloads, &peers, options.rounds);
+    if let Some(path) = &options.plot {
         std::fs::write(path, ratios::draw("Deliveries per second", "NATS", &conditions, &chart)).unwrap();
     }
     ExitCode::SUCCESS
 }
 
-/// Prepares a workload, and returns its number of messages in a round.
-fn warm_up(pipeline: &mut MessagePipeline, workload: Workload) -> u64 {
-    pipeline.prepare(workload);
+fn start(access: Access, workload: Workload) -> MessagePipeline {
+    MessagePipeline::start(&std::env::current_exe().unwrap(), access, workload)
+}
+
+/// Returns the workload that makes the same deliveries with the plainest means of this library.
+fn plainer(workload: Workload) -> Option<Workload> {
+    let pattern = match workload.pattern {
+        Pattern::Feed { nodes: 1 } | Pattern::SendEach { mailboxes: 2.. } => Pattern::Send,
+        Pattern::GroupCall { callers } => Pattern::Service { callers },
+        _ => return None,
+    };
+    Some(Workload { pattern, ..workload })
+}
+
+/// Returns the number of messages in a round.
+fn warm_up(pipeline: &mut MessagePipeline) -> u64 {
     let mut count = 256;
     for _ in 0..WARM_UP_ROUNDS {
-        count = (count as f64 * ROUND_TIME / pipeline.run(workload, count).seconds).ceil() as u64;
+        count = (count as f64 * ROUND_TIME / pipeline.run(count).seconds).ceil() as u64;
     }
     count
 }
 
 fn count(name: &str, server: Option<&nats::Server>, workload: Workload) {
-    let own = std::env::current_exe().unwrap();
-    let mut pipeline = MessagePipeline::start(server, &own);
-    let messages = warm_up(&mut pipeline, workload);
+    let access = || server.map_or_else(Access::ours, |server| Access::Nats(server.access.clone()));
+    let mut pipeline = start(access(), workload);
+    let messages = warm_up(&mut pipeline);
     let mut processes = pipeline.processes();
     processes.extend(server.map(nats::Server::id));
-    let counts = Counts::of(&processes, || pipeline.run(workload, messages).delivered as f64);
+    let counts = Counts::of(&processes, || pipeline.run(messages).delivered as f64);
     drop(pipeline);
-    let callgrind = Callgrind::new(&own);
-    let mut pipeline = MessagePipeline::start(server, &callgrind.program());
-    warm_up(&mut pipeline, workload);
-    let instructions =
-        callgrind.count(&pipeline.processes(), || pipeline.run(workload, messages.div_ceil(10)).delivered as f64);
+    let callgrind = Callgrind::new(&std::env::current_exe().unwrap());
+    let mut pipeline = MessagePipeline::start(&callgrind.program(), access(), workload);
+    warm_up(&mut pipeline);
+    let instructions = callgrind.count(&pipeline.processes(), || pipeline.run(messages.div_ceil(10)).delivered as f64);
     counts.print(&workload.to_string(), name, instructions);
 }
 
-/// Returns the rounds of each pipeline.
-fn measure(pipelines: &mut [MessagePipeline; 2], workload: Workload, rounds: usize) -> Vec<Vec<Sample>> {
-    let mut loads = pipelines.each_mut().map(|pipeline| (warm_up(pipeline, workload), pipeline));
-    take_turns(&mut loads, rounds, |(count, pipeline)| pipeline.run(workload, *count))
+/// Returns the chart of the ratios to the first peer.
+fn print_table(workloads: &[Workload], peers: &[Peer<'_>], rounds: usize) -> Vec<Bars> {
+    let titles = Vec::from_iter(peers.iter().map(|peer| format!("ratio to {}", peer.name)));
+    println!("| workload | deliveries per second | {} | lost (peers) |", titles.join(" | "));
+    println!("|---|{}", "---:|".repeat(peers.len() + 2));
+    let mut chart: Vec<Bars> = Vec::new();
+    for &workload in workloads {
+        let ratios = print_row(workload, peers, rounds);
+        let (label, variant) = workload.names();
+        match chart.last_mut() {
+            _ if matches!(workload.pattern, Pattern::SendEach { .. } | Pattern::Broadcast { .. }) => {}
+            Some(last) if last.label == label => last.bars.push((variant, ratios)),
+            _ => chart.push(Bars { label, bars: vec![(variant, ratios)] }),
+        }
+    }
+    chart
 }
 
-/// Lets calls to mailboxes and calls to services take turns.
-fn compare_with_service(pipeline: &mut MessagePipeline, workloads: [Workload; 2], rounds: usize) {
-    let loads = workloads.map(|workload| (workload, warm_up(pipeline, workload)));
-    let rates = (0..rounds).map(|_| loads.map(|(workload, count)| pipeline.run(workload, count).rate()));
-    let ratio = ratios::format(quartiles(rates.map(|[mailbox, service]| mailbox / service)));
-    println!("| the same, as a ratio to a service | | | {ratio} | |");
-}
+/// Measures a workload, and returns the quartiles of the ratio to the first peer.
+fn print_row(workload: Workload, peers: &[Peer<'_>], rounds: usize) -> [f64; 3] {
+    let pipelines =
+        [Some(start(Access::ours(), workload))].into_iter().chain(peers.iter().map(|it| (it.start)(workload)));
+    let mut loads = Vec::from_iter(pipelines.map(|pipeline| pipeline.map(|mut it| (warm_up(&mut it), it))));
+    let samples = take_turns(&mut loads, rounds, |load| load.as_mut().map(|(count, pipeline)| pipeline.run(*count)));
+    let mut samples: Vec<Vec<Sample>> = samples.into_iter().map(|it| it.into_iter().flatten().collect()).collect();
+    let ours = samples.remove(0);
 
-/// Returns the quartiles of the ratio.
-fn print_row(workload: Workload, ours: &[Sample], nats: &[Sample]) -> [f64; 3] {
-    let rate = |samples: &[Sample]| quartiles(samples.iter().map(Sample::rate))[1];
-    let lost = |samples: &[Sample]| samples.iter().map(|sample| sample.lost).sum::<u64>();
-    let spread = quartiles(ours.iter().zip(nats).map(|(ours, nats)| ours.rate() / nats.rate()));
-    let ratio = ratios::format(spread);
-    println!("| {workload} | {:.0} | {:.0} | {ratio} | {} ({}) |", rate(ours), rate(nats), lost(ours), lost(nats));
-    spread
+    let spread = |peer: &[Sample]| quartiles(ours.iter().zip(peer).map(|(ours, peer)| ours.rate() / peer.rate()));
+    let cells = samples.iter().map(|peer| if peer.is_empty() { String::new() } else { ratios::format(spread(peer)) });
+    let cells = Vec::from_iter(cells).join(" | ");
+    let rate = quartiles(ours.iter().map(Sample::rate))[1];
+    let lost: u64 = ours.iter().map(|sample| sample.lost).sum();
+    let lost_by_peers: u64 = samples.iter().flatten().map(|sample| sample.lost).sum();
+    println!("| {workload} | {rate:.0} | {cells} | {lost} ({lost_by_peers}) |");
+    spread(&samples[0])
 }

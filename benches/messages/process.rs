@@ -4,28 +4,26 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Instant;
 
-use distribute::{Cookie, Node};
+use distribute::{Bytes, Cookie, Message};
 use measure::child::{Process, answer, read};
 use measure::hosts;
 use serde::{Deserialize, Serialize};
 
-use crate::load::{Body, Event, Form, Order, RECEIVERS, Readers, UncheckedEvent, Workload};
+use crate::events::{Event, UncheckedEvent};
+use crate::load::{Body, Form, ORDER_SIZE, Order, RECEIVERS, Readers, Setup, Workload, send_rounds};
 use crate::{nats, ours};
 
+/// Selects the library of a process that runs this program.
 #[derive(Serialize, Deserialize)]
-struct Setup {
-    /// `None` for distribute.
-    nats: Option<nats::Access>,
-    cookie: String,
-    /// Names of the earlier processes.
-    seeds: Vec<String>,
+pub(crate) enum Access {
+    Cookie(String),
+    Nats(nats::Access),
 }
 
-#[derive(Serialize, Deserialize)]
-enum Request {
-    Subscribe(Workload),
-    Send(Workload, u64),
-    Collect,
+impl Access {
+    pub(crate) fn ours() -> Self {
+        Self::Cookie(Cookie::generate().reveal())
+    }
 }
 
 pub(crate) struct Sample {
@@ -41,106 +39,72 @@ impl Sample {
 }
 
 pub(crate) struct MessagePipeline {
-    sender: Process,
+    /// They end first, because the end of a publisher would be a gap.
     receivers: [Process; RECEIVERS],
+    sender: Process,
+    workload: Workload,
 }
 
 impl MessagePipeline {
-    pub(crate) fn start(server: Option<&nats::Server>, program: &Path) -> Self {
-        let nats = server.map(|server| server.access.clone());
-        let mut setup = Setup { nats, cookie: Cookie::generate().reveal(), seeds: Vec::new() };
+    pub(crate) fn start(program: &Path, access: impl Serialize, workload: Workload) -> Self {
+        let mut setup = Setup { access, workload, seeds: Vec::new() };
         let mut start = |command| {
             let mut process = Process::start(command);
             setup.seeds.push(process.ask(&setup));
             process
         };
         let receivers = std::array::from_fn(|_| start(hosts::far_command(program)));
-        Self { receivers, sender: start(Command::new(program)) }
+        Self { receivers, sender: start(Command::new(program)), workload }
     }
 
     pub(crate) fn processes(&self) -> Vec<u32> {
         self.receivers.iter().chain([&self.sender]).map(Process::id).collect()
     }
 
-    pub(crate) fn prepare(&mut self, workload: Workload) {
-        for receiver in &mut self.receivers {
-            receiver.ask::<()>(&Request::Subscribe(workload));
-        }
-    }
-
     /// Sends this number of messages or requests.
-    pub(crate) fn run(&mut self, workload: Workload, count: u64) -> Sample {
+    pub(crate) fn run(&mut self, count: u64) -> Sample {
         let start = Instant::now();
-        let mut delivered: u64 = self.sender.ask(&Request::Send(workload, count));
+        let mut delivered: u64 = self.sender.ask(&count);
         for receiver in &mut self.receivers {
-            delivered += receiver.ask::<u64>(&Request::Collect);
+            delivered += receiver.ask::<u64>(&());
         }
-        let lost = (count * workload.all_readers().max(1) as u64).saturating_sub(delivered);
+        let lost = (count * self.workload.all_readers().max(1) as u64).saturating_sub(delivered);
         Sample { seconds: start.elapsed().as_secs_f64(), delivered, lost }
-    }
-}
-
-#[derive(Clone)]
-enum Library {
-    Distribute(Node),
-    Nats(async_nats::Client),
-}
-
-impl Library {
-    async fn subscribe<B: Body>(&self, workload: Workload, index: usize) -> Readers {
-        let mut readers = Readers::new();
-        for _ in 0..workload.readers(index) {
-            match self {
-                Self::Distribute(node) => readers.add(ours::subscribe::<B>(node, workload)),
-                Self::Nats(client) => readers.add(nats::subscribe::<B>(client, workload).await),
-            }
-        }
-        readers
-    }
-
-    /// Returns the number of responses.
-    async fn send<B: Body>(self, workload: Workload, count: u64) -> u64 {
-        match self {
-            Self::Distribute(node) => ours::send::<B>(node, workload, count).await,
-            Self::Nats(client) => nats::send::<B>(client, workload, count).await,
-        }
     }
 }
 
 /// The main thread is no worker, so it may block on its input.
 #[tokio::main(worker_threads = 2)]
 pub(crate) async fn run_child() {
-    assert_eq!(Order::new(0).to_bytes().len(), 74, "the size that the manual states");
-    let setup: Setup = read(std::io::stdin().lock()).unwrap();
-    let index = setup.seeds.len();
-    let (library, name) = match setup.nats {
-        Some(access) => (Library::Nats(nats::connect(access, index < RECEIVERS).await), String::new()),
-        None => {
-            let node = ours::start(&setup.cookie, &setup.seeds, index < RECEIVERS).await;
-            (Library::Distribute(node.clone()), node.name().to_string())
-        }
-    };
-    answer(name);
+    assert_eq!(Order::new(0).into_bytes().len(), ORDER_SIZE);
+    let setup: Setup<Access> = read(std::io::stdin().lock()).unwrap();
+    match setup.workload.form {
+        Form::Struct => run::<Order>(setup).await,
+        Form::Named => run::<Event>(setup).await,
+        Form::Unchecked => run::<UncheckedEvent>(setup).await,
+        Form::Ready { .. } => run::<Bytes>(setup).await,
+    }
+}
+
+async fn run<B: Body + Message>(Setup { access, workload, seeds }: Setup<Access>) {
+    let index = seeds.len();
     let mut readers = Readers::new();
-    for request in std::iter::from_fn(|| read(std::io::stdin().lock())) {
-        match request {
-            Request::Subscribe(workload) => {
-                readers = match workload.form {
-                    Form::Struct => library.subscribe::<Order>(workload, index).await,
-                    Form::Named => library.subscribe::<Event>(workload, index).await,
-                    Form::Unchecked => library.subscribe::<UncheckedEvent>(workload, index).await,
-                };
-                answer(());
-            }
-            Request::Send(workload, count) => {
-                let sending = match workload.form {
-                    Form::Struct => tokio::spawn(library.clone().send::<Order>(workload, count)),
-                    Form::Named => tokio::spawn(library.clone().send::<Event>(workload, count)),
-                    Form::Unchecked => tokio::spawn(library.clone().send::<UncheckedEvent>(workload, count)),
-                };
-                answer(sending.await.unwrap());
-            }
-            Request::Collect => answer(readers.collect().await),
+    match access {
+        Access::Cookie(cookie) if index < RECEIVERS => {
+            let node = ours::start(&cookie, &seeds, true).await;
+            ours::subscribe::<B>(&node, workload, index, &mut readers).await;
+            answer(node.name().to_string());
+            readers.answer_rounds().await;
         }
+        Access::Nats(access) if index < RECEIVERS => {
+            let client = nats::connect(access, true).await;
+            nats::subscribe::<B>(&client, workload, index, &mut readers).await;
+            answer("");
+            readers.answer_rounds().await;
+        }
+        Access::Cookie(cookie) => {
+            send_rounds(ours::sender::<B>(ours::start(&cookie, &seeds, false).await, workload)).await
+        }
+        Access::Nats(access) => send_rounds(nats::sender::<B>(nats::connect(access, false).await, workload)).await,
     }
 }
