@@ -80,10 +80,12 @@ mod window;
 // Values.
 mod error;
 mod event;
+mod item;
 mod key;
 mod pinger;
 mod protocol;
 mod resumption;
+mod run;
 pub mod stats;
 mod tree;
 

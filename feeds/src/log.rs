@@ -164,7 +164,7 @@ impl Log {
     }
 
     /// Adds a value under a valid key.
-    pub(crate) fn publish(&mut self, key: &[u8], header: Envelope, body: &[u8]) -> Result<(), FeedError> {
+    pub(crate) fn publish(&mut self, key: &[u8], header: &Envelope, body: &[u8]) -> Result<(), FeedError> {
         let record = Record::Value { key, header: self.number_of(header), body }.encode();
         let mut slot = 0;
         if self.settings.keeps_latest {
@@ -197,11 +197,11 @@ impl Log {
         self.append(Entry { record: Record::Discarded { pattern }.encode(), is_latest: false, slot: 0, age: self.age });
     }
 
-    fn number_of(&mut self, header: Envelope) -> u8 {
-        let at = self.headers.iter().position(|known| *known == header).unwrap_or(self.headers.len());
+    fn number_of(&mut self, header: &Envelope) -> u8 {
+        let at = self.headers.iter().position(|known| known == header).unwrap_or(self.headers.len());
         if at == self.headers.len() {
             assert!(at < MAX_HEADERS, "a type has one header for each format");
-            self.headers.push(header);
+            self.headers.push(header.clone());
         }
         at as u8
     }

@@ -347,20 +347,39 @@ impl RecordWriter {
     }
 }
 
-/// Returns the records of a page with their numbers.
-pub(crate) fn read_records(mut bytes: &[u8]) -> Result<Vec<(u64, Record<'_>)>, Violation> {
-    let mut records = Vec::new();
-    let mut number = 0u64;
-    while !bytes.is_empty() {
+/// Reads the bytes of a [`RecordWriter`].
+pub(crate) struct RecordReader<'a> {
+    rest: &'a [u8],
+    last: u64,
+    len: usize,
+}
+
+impl<'a> RecordReader<'a> {
+    pub(crate) fn new(bytes: &'a [u8]) -> Self {
+        Self { rest: bytes, last: 0, len: 0 }
+    }
+
+    /// Returns the number of bytes after the last record.
+    pub(crate) fn remaining(&self) -> usize {
+        self.rest.len()
+    }
+
+    /// Returns the next record with its number.
+    #[inline]
+    pub(crate) fn next(&mut self) -> Result<Option<(u64, Record<'a>)>, Violation> {
+        if self.rest.is_empty() {
+            return Ok(None);
+        }
         // A hole and a mark may precede each publication, and a hole may end the page.
-        if records.len() > 3 * PAGE_LEN + MAX_HEADERS {
+        if self.len > 3 * PAGE_LEN + MAX_HEADERS {
             return Err(Violation);
         }
-        number = number.checked_add(take_number(&mut bytes)?).ok_or(Violation)?;
-        let len = usize::try_from(take_number(&mut bytes)?).map_err(|_| Violation)?;
-        records.push((number, bytes.split_off(..len).and_then(Record::decode).ok_or(Violation)?));
+        self.len += 1;
+        self.last = self.last.checked_add(take_number(&mut self.rest)?).ok_or(Violation)?;
+        let size = usize::try_from(take_number(&mut self.rest)?).map_err(|_| Violation)?;
+        let record = self.rest.split_off(..size).and_then(Record::decode).ok_or(Violation)?;
+        Ok(Some((self.last, record)))
     }
-    Ok(records)
 }
 
 fn take_number(bytes: &mut &[u8]) -> Result<u64, Violation> {
@@ -391,8 +410,9 @@ mod tests {
         let mut writer = RecordWriter::default();
         records.iter().for_each(|(number, record)| writer.push(*number, &record.encode()));
         assert_eq!(writer.bytes, b"\x01\x03\x02\0h\0\x04\x03\x01kv\x80\x01\x02\x01\0\x7f\x03\0\x01k\x01\x02\xff\0");
-        assert_eq!(read_records(&writer.bytes), Ok(records.into()));
-        assert_eq!(read_records(&writer.bytes[..4]), Err(Violation));
+        let mut reader = RecordReader::new(&writer.bytes);
+        assert_eq!(Vec::from_iter(std::iter::from_fn(|| reader.next().unwrap())), records);
+        assert_eq!(RecordReader::new(&writer.bytes[..4]).next(), Err(Violation));
     }
 
     #[test]

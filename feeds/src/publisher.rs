@@ -5,7 +5,7 @@ use std::marker::PhantomData;
 use std::sync::Arc;
 use std::time::Duration;
 
-use distribute::__companion::write_named;
+use distribute::__companion::{BodyEncoder, write_named};
 use distribute::message::Envelope;
 use distribute::{Bytes, MailboxId, Message, Node};
 use tokio::sync::oneshot;
@@ -41,13 +41,15 @@ pub struct Publisher<T> {
 pub(crate) struct RawPublisher {
     pub(crate) node: Node,
     pub(crate) source: Arc<Source>,
+    encoder: BodyEncoder,
     _keeps_running: oneshot::Sender<()>,
 }
 
 impl<T: Message> Publisher<T> {
     pub(crate) fn start(node: &Node, feed: &str, settings: Settings) -> Result<Self, FeedError> {
         let (source, _keeps_running) = serve::start(node, feed, settings, untype::<T>)?;
-        Ok(Self { raw: Arc::new(RawPublisher { node: node.clone(), source, _keeps_running }), value: PhantomData })
+        let raw = RawPublisher { node: node.clone(), source, encoder: BodyEncoder::new::<T>(node), _keeps_running };
+        Ok(Self { raw: Arc::new(raw), value: PhantomData })
     }
 
     /// Publishes a value under a key. Never waits, and works on any thread.
@@ -59,7 +61,7 @@ impl<T: Message> Publisher<T> {
     /// [`FeedError::InvalidKey`], [`FeedError::Codec`], [`FeedError::TooLarge`], [`FeedError::Full`] or [`FeedError::Shutdown`].
     /// The key then keeps its earlier value.
     pub fn publish(&self, key: impl AsRef<str>, value: &T) -> Result<(), FeedError> {
-        self.raw.publish(key.as_ref(), Envelope::with_shape_on(value, &self.raw.node)?)
+        self.raw.encoder.encode(value, |header, body| self.raw.publish(key.as_ref(), header, body))?
     }
 
     /// Removes the latest value of a key, if it has one, and publishes the removal. Never waits.
@@ -112,16 +114,13 @@ fn untype<T: Message>(envelope: &Envelope) -> Bytes {
 }
 
 impl RawPublisher {
-    pub(crate) fn publish(&self, key: &str, envelope: Envelope) -> Result<(), FeedError> {
+    pub(crate) fn publish(&self, key: &str, header: &Envelope, body: &[u8]) -> Result<(), FeedError> {
         check_key(key)?;
-        let body = envelope.body().clone();
         if body.len() > MAX_VALUE_SIZE {
             return Err(FeedError::TooLarge { size: body.len(), max: MAX_VALUE_SIZE });
         }
-        // The log compares headers. With AVX-512, `memcmp` is slow for the dangling pointer of `Bytes::new`.
-        let header = envelope.with_body(Bytes::from_static(&b" "[..0]));
         self.source.on_key_used(key);
-        self.source.write(|log| log.publish(key.as_bytes(), header, &body))
+        self.source.write(|log| log.publish(key.as_bytes(), header, body))
     }
 
     pub(crate) fn remove(&self, key: &str) -> Result<(), FeedError> {

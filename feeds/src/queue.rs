@@ -5,11 +5,12 @@ use std::sync::Arc;
 use std::task::Waker;
 use std::time::Duration;
 
-use distribute::message::Envelope;
-use distribute::{Bytes, MailboxId};
+use distribute::MailboxId;
 
-use crate::protocol::{Cursor, ITEM_OVERHEAD, SubscriptionId};
+use crate::item::{Content, Item};
+use crate::protocol::{ITEM_OVERHEAD, SubscriptionId};
 use crate::resumption::{Known, Resumption};
+use crate::run::Run;
 use crate::tree::Tree;
 
 /// Size from which a buffer takes no more shared pages, in bytes. It asks for own pages below half of this.
@@ -18,60 +19,65 @@ const CAPACITY: usize = 4 << 20;
 /// Size of the items that a subscription takes with one lock, in bytes.
 const BATCH_SIZE: usize = CAPACITY / 64;
 
-/// An event before it is decoded. The subscriptions of a node share it.
-#[derive(Clone, Debug)]
-pub(crate) struct Item {
-    pub(crate) publisher: MailboxId,
-    /// Number of its record, or 0 if it has none.
-    pub(crate) number: u64,
-    pub(crate) content: Content,
+/// One or more items in a buffer.
+#[derive(Clone)]
+pub(crate) enum Entry {
+    Item(Arc<Item>),
+    /// It is not empty.
+    Run(Run),
 }
 
-#[derive(Clone, Debug)]
-pub(crate) enum Content {
-    Value {
-        key: String,
-        header: Arc<Envelope>,
-        body: Bytes,
-    },
-    Removed {
-        key: String,
-    },
-    Overrun,
-    /// An overrun of the keys that match a pattern.
-    Discarded {
-        pattern: String,
-    },
-    /// Only for a map: it lacks keys until the next [`Self::Current`].
-    Incomplete,
-    /// Only in a buffer for a guest: the place from which it can resume.
-    #[cfg_attr(not(feature = "guests"), allow(dead_code))]
-    Position(Cursor),
-    Lost,
-    #[cfg(feature = "guests")]
-    Reconnected,
-    Interrupted,
-    Current,
-    /// The publisher sends its latest values again.
-    Reset,
-    Ended,
-}
-
-impl Item {
-    pub(crate) fn unnumbered(publisher: &MailboxId, content: Content) -> Arc<Self> {
-        Arc::new(Self { publisher: publisher.clone(), number: 0, content })
+impl Entry {
+    pub(crate) fn unnumbered(publisher: &MailboxId, content: Content) -> Self {
+        Self::Item(Arc::new(Item { publisher: publisher.clone(), number: 0, content }))
     }
 
-    pub(crate) fn key(&self) -> Option<&str> {
-        match &self.content {
-            Content::Value { key, .. } | Content::Removed { key } => Some(key),
+    /// Returns the content, unless the entry consists of publications.
+    pub(crate) fn event(&self) -> Option<&Content> {
+        match self {
+            Self::Item(item) if item.key().is_none() => Some(&item.content),
             _ => None,
         }
     }
 
+    /// Returns the first and the last number.
+    pub(crate) fn numbers(&self) -> (u64, u64) {
+        match self {
+            Self::Item(item) => (item.number, item.number),
+            Self::Run(run) => run.numbers(),
+        }
+    }
+
     pub(crate) fn size(&self) -> usize {
-        let body = if let Content::Value { body, .. } = &self.content { body.len() } else { 0 };
-        ITEM_OVERHEAD + self.key().map_or(0, str::len) + body
+        match self {
+            Self::Item(item) => item.size(),
+            Self::Run(run) => run.size(),
+        }
+    }
+
+    /// Returns the part after a number.
+    pub(crate) fn after(&self, number: u64) -> Option<Self> {
+        let (_, last) = self.numbers();
+        let mut rest = (number < last).then(|| self.clone())?;
+        if let Self::Run(run) = &mut rest {
+            run.pass(number);
+        }
+        Some(rest)
+    }
+}
+
+/// Takes the first item of some entries.
+#[inline]
+pub(crate) fn pop_item(entries: &mut VecDeque<Entry>) -> Option<Item> {
+    match entries.pop_front()? {
+        Entry::Item(item) => Some(Arc::unwrap_or_clone(item)),
+        Entry::Run(mut run) => {
+            let item = run.pop();
+            if !run.is_empty() {
+                entries.push_front(Entry::Run(run));
+            }
+            Some(item)
+        }
     }
 }
 
@@ -96,7 +102,7 @@ pub(crate) struct Queue {
     /// Whether a guest reads it. Such a buffer is smaller, and publishers do not wait for it.
     pub(crate) is_for_guest: bool,
     pub(crate) resumption: Option<Box<Resumption>>,
-    items: VecDeque<Arc<Item>>,
+    entries: VecDeque<Entry>,
     size: usize,
     /// Room that open reads may fill, in bytes.
     pub(crate) promised: usize,
@@ -130,17 +136,17 @@ impl Queue {
     }
 
     /// Moves the next items to `batch`.
-    pub(crate) fn take(&mut self, batch: &mut VecDeque<Arc<Item>>) {
+    pub(crate) fn take(&mut self, batch: &mut VecDeque<Entry>) {
         let rest = self.size.saturating_sub(BATCH_SIZE);
         while self.size > rest
-            && let Some(item) = self.items.pop_front()
+            && let Some(entry) = self.entries.pop_front()
         {
-            self.size -= item.size();
-            batch.push_back(item);
+            self.size -= entry.size();
+            batch.push_back(entry);
         }
         self.has_lost_unseen = false;
-        if self.items.is_empty() {
-            self.items.shrink_to(BATCH_SIZE / ITEM_OVERHEAD);
+        if self.entries.is_empty() {
+            self.entries.shrink_to(BATCH_SIZE / ITEM_OVERHEAD);
         }
     }
 }
@@ -193,11 +199,12 @@ impl Queues {
         self.by_pattern.get_mut(pattern.as_bytes()).map_or_else(Vec::new, |ids| ids.iter().copied().collect())
     }
 
-    pub(crate) fn push(&mut self, id: SubscriptionId, item: Arc<Item>) {
+    pub(crate) fn push(&mut self, id: SubscriptionId, entry: Entry) {
         let queue = self.get(id);
-        queue.size += item.size();
-        queue.items.push_back(item);
-        self.wake(id);
+        queue.size += entry.size();
+        queue.entries.push_back(entry);
+        let waker = queue.waker.take();
+        self.woken.extend(waker);
     }
 
     pub(crate) fn wake(&mut self, id: SubscriptionId) {

@@ -7,7 +7,6 @@ pub(crate) mod page;
 mod tests;
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::Arc;
 use std::time::Duration;
 
 use distribute::MailboxId;
@@ -15,7 +14,7 @@ use distribute::MailboxId;
 use self::link::Link;
 use self::lost::Lost;
 use crate::protocol::SubscriptionId;
-use crate::queue::{Item, Kind, Queues};
+use crate::queue::{Entry, Kind, Queues};
 use crate::resumption::Resumption;
 
 /// Its times count from any fixed moment.
@@ -76,7 +75,7 @@ impl Router {
     }
 
     /// Moves the next items of a subscription to `batch`, and asks for more if that makes room.
-    pub(crate) fn take(&mut self, id: SubscriptionId, batch: &mut VecDeque<Arc<Item>>) {
+    pub(crate) fn take(&mut self, id: SubscriptionId, batch: &mut VecDeque<Entry>) {
         let queue = self.queues.get(id);
         let had_room = queue.has_room_for_page();
         queue.take(batch);

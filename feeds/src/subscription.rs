@@ -8,8 +8,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
-use distribute::error::CodecError;
-use distribute::message::Envelope;
+use distribute::__companion::decode_body;
 use distribute::{Bytes, MailboxId, Message, Node};
 use futures_core::Stream;
 use tokio::task::coop;
@@ -18,9 +17,10 @@ use crate::error::{FeedError, check_node};
 use crate::event::{Change, FeedEvent, Gap};
 #[cfg(feature = "guests")]
 use crate::guests::subscriber::GateEvents;
+use crate::item::{Content, Item};
 use crate::key::check_pattern;
 use crate::protocol::SubscriptionId;
-use crate::queue::{Content, Item, Kind};
+use crate::queue::{Entry, Kind, pop_item};
 use crate::resumption::Resumption;
 use crate::subscriber::{Subscriber, start};
 use crate::{BoxFuture, TARGET};
@@ -143,9 +143,7 @@ pub(crate) struct RawSubscription {
     kind: Kind,
     /// Whether it counts as a map in the health of the node. A guest must not change that.
     is_own_map: bool,
-    batch: VecDeque<Arc<Item>>,
-    /// The last header, and a copy of it that takes one body after the other.
-    envelope: Option<(Arc<Envelope>, Envelope)>,
+    batch: VecDeque<Entry>,
     has_logged_undecodable: bool,
     /// On a guest, whose router finds no publishers.
     #[cfg(feature = "guests")]
@@ -174,7 +172,6 @@ impl RawSubscription {
             kind,
             is_own_map,
             batch: VecDeque::new(),
-            envelope: None,
             has_logged_undecodable: false,
             #[cfg(feature = "guests")]
             from_gate: None,
@@ -190,11 +187,12 @@ impl RawSubscription {
         Ok((subscription, publishers))
     }
 
+    #[inline]
     pub(crate) fn poll_item(&mut self, context: &mut Context<'_>) -> Poll<Option<Item>> {
         if self.batch.is_empty() {
             ready!(self.poll_batch(context));
         }
-        Poll::Ready(self.batch.pop_front().map(Arc::unwrap_or_clone))
+        Poll::Ready(pop_item(&mut self.batch))
     }
 
     #[cfg_attr(not(feature = "guests"), allow(clippy::needless_pass_by_ref_mut))]
@@ -212,16 +210,6 @@ impl RawSubscription {
             router.queues.get(self.id).waker = Some(context.waker().clone());
             Poll::Pending
         })
-    }
-
-    fn decode<T: Message>(&mut self, header: Arc<Envelope>, body: Bytes) -> Result<T, CodecError> {
-        let envelope = match self.envelope.take() {
-            Some((last, copy)) if Arc::ptr_eq(&last, &header) => copy.with_body(body),
-            _ => Envelope::clone(&header).with_body(body),
-        };
-        let value = envelope.decode_on(&self.subscriber.state.node);
-        self.envelope = Some((header, envelope.with_body(Bytes::new())));
-        value
     }
 
     /// The log has no key and no cause, because both may contain data of users.
@@ -305,12 +293,12 @@ impl<T: Message> Subscription<T> {
         budget.made_progress();
         let examined = examine(&content);
         let change = match content {
-            Content::Value { key, header, body } => match self.raw.decode(header, body) {
+            Content::Value { key, header, body } => match decode_body(&header, body, &self.raw.subscriber.state.node) {
                 Ok(value) => Change::Value { key, value },
                 Err(error) => Change::Gap(Gap::Undecodable { key, error }),
             },
             Content::Removed { key } => Change::Removed { key },
-            Content::Overrun | Content::Discarded { .. } | Content::Incomplete => Change::Gap(Gap::Overrun),
+            Content::Overrun | Content::Incomplete => Change::Gap(Gap::Overrun),
             Content::Position(_) => unreachable!("only a gate reads a buffer for a guest"),
             Content::Lost => Change::Gap(Gap::PublisherLost),
             #[cfg(feature = "guests")]

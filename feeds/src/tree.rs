@@ -99,6 +99,14 @@ impl<V> Children<V> {
         Box::new(Self { literal: HashMap::new(), one: Node::EMPTY, rest: Node::EMPTY })
     }
 
+    fn literal(&self, segment: &[u8]) -> Option<&Node<V>> {
+        // Most patterns have no sibling, and a comparison is faster than a hash.
+        if self.literal.len() == 1 {
+            return self.literal.iter().find(|(only, _)| ***only == *segment).map(|(_, child)| child);
+        }
+        self.literal.get(segment)
+    }
+
     fn get_mut(&mut self, segment: &[u8]) -> Option<&mut Node<V>> {
         match segment {
             ONE => Some(&mut self.one),
@@ -146,7 +154,7 @@ impl<V> Node<V> {
         children.rest.visit(search);
         let Some(segment) = key.next() else { return Ok(()) };
         children.one.patterns_for(key, search)?;
-        children.literal.get(segment).map_or(Ok(()), |child| child.patterns_for(key, search))
+        children.literal(segment).map_or(Ok(()), |child| child.patterns_for(key, search))
     }
 
     fn overlapping(&self, mut pattern: Segments<'_>, visit: &mut impl FnMut(&V)) {

@@ -1,5 +1,7 @@
 //! Mailboxes, addresses and encoded messages.
 
+#[cfg(feature = "macros")]
+pub(crate) mod bodies;
 pub(crate) mod coder;
 pub(crate) mod envelope;
 mod guesses;

@@ -9,8 +9,8 @@ disable "a lost removal clears" log.rs 'self.lost_removal > cursor.complete_afte
 disable "a replay starts at the history" log.rs 'Cursor::with_snapshot(self.before_history())' 'Cursor::with_snapshot(self.newest)'
 disable "only a page that reaches the shared ones attaches" pager.rs 'next.after >= shared.max(next.snapshot)' true
 disable "a quiet pattern gets empty pages" pager.rs 'self.passed_size > self.history_size / 4' false
-disable "a passed publication is not repeated" router/link.rs 'after < number' true
-disable "a full buffer reads its publication again" router/link.rs 'number - 1' number
+disable "a passed publication is not repeated" router/link.rs 'entry.after(number)' 'entry.after(0)'
+disable "a full buffer reads its publication again" router/link.rs 'first - 1' first
 disable "a lost publisher is a gap" router/link.rs '!is_complete' false
 disable "a dead publisher may return" subscriber/call.rs '!may_return(&state, &publisher, &mut is_listed).await' true
 

@@ -10,8 +10,9 @@ use distribute::membership::MemberState;
 use tokio::time::{Instant, sleep};
 
 use super::protocol::Bookmark;
+use crate::item::Content;
 use crate::protocol::SubscriptionId;
-use crate::queue::{Content, Item};
+use crate::queue::Entry;
 use crate::subscriber::state::State;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -56,8 +57,8 @@ impl Absent {
             let Some(known) = known.filter(|known| known.is_open && !has_link) else { return false };
             if has_ended {
                 known.end();
-                router.queues.push(id, Item::unnumbered(&self.publisher, Content::Lost));
-                router.queues.push(id, Item::unnumbered(&self.publisher, Content::Ended));
+                router.queues.push(id, Entry::unnumbered(&self.publisher, Content::Lost));
+                router.queues.push(id, Entry::unnumbered(&self.publisher, Content::Ended));
             }
             !has_ended
         })

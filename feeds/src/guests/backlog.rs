@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, HashMap, VecDeque};
 
 use distribute::MailboxId;
 
-use crate::queue::Item;
+use crate::item::Item;
 
 /// Size from which it takes no more items, in bytes.
 const CAPACITY: usize = 1 << 20;
@@ -78,7 +78,7 @@ mod tests {
     use distribute::message::Envelope;
 
     use super::*;
-    use crate::queue::Content;
+    use crate::item::Content;
 
     /// Each item is a publisher and a key, where an empty key is a reset. Returns the indices of the sent ones.
     fn sent(items: &[(u64, &str)]) -> Vec<u64> {

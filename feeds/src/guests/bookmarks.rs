@@ -6,8 +6,8 @@ use distribute::MailboxId;
 use tokio::time::Instant;
 
 use super::protocol::{Bookmark, Hello, MAX_BOOKMARKS, Resume};
+use crate::item::Content;
 use crate::protocol::Cursor;
-use crate::queue::Content;
 
 /// Maximum number of remembered publishers that have ended. Another gate may still reach one, and must not repeat its events.
 const MAX_ENDED: usize = 32;

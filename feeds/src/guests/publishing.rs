@@ -313,17 +313,18 @@ impl Call<'_> {
     fn write(&self, key: &str, envelope: Envelope) -> Result<(), FeedError> {
         let Shared { publisher, ledger, .. } = self.shared;
         let settings = publisher.source.settings;
+        let body = envelope.body().clone();
+        let header = envelope.with_body(body.slice(..0));
         if !settings.keeps_latest {
-            return publisher.publish(key, envelope);
+            return publisher.publish(key, &header, &body);
         }
         let mut ledger = lock(ledger);
-        let body = envelope.body_len();
         let max = settings.max_latest_size / SHARES;
-        if ledger.size_with(self.id, key, body) > max {
+        if ledger.size_with(self.id, key, body.len()) > max {
             return Err(FeedError::Full { max });
         }
-        publisher.publish(key, envelope)?;
-        ledger.insert(self.id, key, body);
+        publisher.publish(key, &header, &body)?;
+        ledger.insert(self.id, key, body.len());
         Ok(())
     }
 }

@@ -18,7 +18,8 @@ use super::bookmarks::Bookmarks;
 use super::protocol::{self, Event, Hello, Interest, Publication, Update};
 use super::retry::{Failure, Retry, START_TIMEOUT};
 use crate::error::FeedError;
-use crate::queue::{Content, Item, Kind};
+use crate::item::Content;
+use crate::queue::{Entry, Kind};
 use crate::task::Task;
 
 /// Time for which a map waits for a ping of its gate.
@@ -34,7 +35,7 @@ pub(crate) async fn is_silent_for_gate(node: &Node, feed: &str, pattern: &str, m
 
 /// The items of a subscription of a guest.
 pub(crate) struct GateEvents {
-    batches: mpsc::Receiver<Vec<Arc<Item>>>,
+    batches: mpsc::Receiver<Vec<Entry>>,
     _task: Task,
 }
 
@@ -68,7 +69,7 @@ impl GateEvents {
     }
 
     /// Adds no item only after the node has stopped.
-    pub(crate) fn poll_batch(&mut self, context: &mut Context<'_>, batch: &mut VecDeque<Arc<Item>>) -> Poll<()> {
+    pub(crate) fn poll_batch(&mut self, context: &mut Context<'_>, batch: &mut VecDeque<Entry>) -> Poll<()> {
         self.batches.poll_recv(context).map(|items| batch.extend(items.unwrap_or_default()))
     }
 }
@@ -174,8 +175,8 @@ impl Caller {
 struct Reader {
     node: Node,
     bookmarks: Bookmarks,
-    batch: Vec<Arc<Item>>,
-    sender: mpsc::Sender<Vec<Arc<Item>>>,
+    batch: Vec<Entry>,
+    sender: mpsc::Sender<Vec<Entry>>,
     reported: Option<GuestSubscription>,
 }
 
@@ -209,7 +210,7 @@ impl Reader {
         }
         // A map keeps the outdated values of each publisher until that has sent its latest ones.
         if caller.interest.is_map {
-            self.batch.extend(known.iter().map(|publisher| Item::unnumbered(publisher, Content::Reset)));
+            self.batch.extend(known.iter().map(|publisher| Entry::unnumbered(publisher, Content::Reset)));
         }
     }
 
@@ -290,7 +291,7 @@ impl Reader {
         };
         self.bookmarks.on_item(publisher, number, &content);
         if is_event {
-            self.batch.push(Item::unnumbered(publisher, content));
+            self.batch.push(Entry::unnumbered(publisher, content));
         }
     }
 

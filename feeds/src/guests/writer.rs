@@ -10,7 +10,8 @@ use tokio::task::coop;
 
 use super::backlog::Backlog;
 use super::protocol::{BATCH_SIZE, Event, Publication};
-use crate::queue::{Content, Item, Kind};
+use crate::item::{Content, Item};
+use crate::queue::Kind;
 use crate::subscription::RawSubscription;
 
 /// Maximum number of items that move to the backlog before one message. A full buffer has fewer.
@@ -106,7 +107,7 @@ impl Writer {
                 Event::Published(publication)
             }
             Content::Removed { key } => Event::Published(Publication { key, body: None }),
-            Content::Overrun | Content::Discarded { .. } | Content::Incomplete | Content::Reconnected => Event::Overrun,
+            Content::Overrun | Content::Incomplete | Content::Reconnected => Event::Overrun,
             Content::Position(cursor) if self.sends_positions => Event::Position(cursor.into()),
             Content::Position(_) => return,
             Content::Lost => Event::Lost,

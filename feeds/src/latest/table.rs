@@ -9,7 +9,7 @@ use distribute::MailboxId;
 use super::confirmations::{Confirmations, Keys};
 use super::row::{Candidate, Row, Standing};
 use crate::event::{Change, FeedEvent, Gap};
-use crate::queue::Content;
+use crate::item::Content;
 
 /// Number of doubtful keys above which they do not outlast another reset. A path that is too slow for its publisher would
 /// collect them forever.

@@ -4,18 +4,17 @@
 //! pages while it has room. The own page that reaches the shared ones attaches it.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::Arc;
 use std::task::Waker;
 use std::time::Duration;
 
 use distribute::MailboxId;
 
-use super::page::{CheckedPage, Numbered};
-use crate::key::{matches, overlaps};
+use super::page::{CheckedPage, RecordKind};
+use crate::item::Content;
 use crate::protocol::{
     Cursor, EarlyPage, Hello, OwnPage, PAGE_SIZE, Page, Position, Progress, Request, SubscriptionId, Then, Violation,
 };
-use crate::queue::{Content, Item, Kind, Queue, Queues};
+use crate::queue::{Entry, Kind, Queue, Queues};
 
 const FROM_START: Position = Position::At(Cursor { after: 0, snapshot: 0, sweep: None });
 
@@ -404,25 +403,17 @@ impl Link {
         queues.woken.extend(call.writer.take());
     }
 
-    pub(crate) fn on_page(
-        &mut self,
-        CheckedPage { page, items }: CheckedPage,
-        queues: &mut Queues,
-    ) -> Result<(), Violation> {
+    pub(crate) fn on_page(&mut self, checked: &CheckedPage, queues: &mut Queues) -> Result<(), Violation> {
+        let page = &checked.page;
         self.is_interrupted = false;
-        self.received = self.received.max(page.shared).max(items.last().map_or(0, |last| last.item.number));
+        self.received = self.received.max(page.shared).max(checked.records.last().map_or(0, |last| last.number));
         self.newest = self.newest.max(page.newest);
         match (page.own, &page.early) {
             (Some(own), _) if self.end_probe(probe_of(own.id), queues) => self.start_late(probe_of(own.id), queues),
-            (Some(own), _) => {
-                for &id in &page.also_for {
-                    self.on_own_page(OwnPage { id, ..own }, &page, items.clone(), queues)?;
-                }
-                self.on_own_page(own, &page, items, queues)?;
-            }
-            (None, Some(early)) => self.on_early_page(early, &page, &items, queues),
+            (Some(own), _) => self.on_own_page(own, checked, queues)?,
+            (None, Some(early)) => self.on_early_page(early, page, &checked.entries_for(&early.pattern), queues),
             (None, None) if page.is_reset => self.detach_all(queues),
-            (None, None) => self.on_shared_items(items, queues),
+            (None, None) => self.on_shared_page(checked, queues),
         }
         for key in &page.late_removals {
             self.on_late_removal(key, queues);
@@ -448,11 +439,25 @@ impl Link {
         Ok(())
     }
 
-    fn on_own_page(
+    fn on_own_page(&mut self, own: OwnPage, checked: &CheckedPage, queues: &mut Queues) -> Result<(), Violation> {
+        let mut first = None;
+        for &id in checked.page.also_for.iter().chain([&own.id]) {
+            let Some(queue) = queues.by_id.get(&id) else { continue };
+            let (pattern, entries) =
+                first.get_or_insert_with(|| (queue.pattern.clone(), checked.entries_for(&queue.pattern)));
+            if queue.pattern != *pattern {
+                return Err(Violation);
+            }
+            self.continue_read(OwnPage { id, ..own }, &checked.page, entries, queues)?;
+        }
+        Ok(())
+    }
+
+    fn continue_read(
         &mut self,
         own: OwnPage,
         page: &Page,
-        items: Vec<Numbered>,
+        entries: &[Entry],
         queues: &mut Queues,
     ) -> Result<(), Violation> {
         let OwnPage { id, mut next, then } = own;
@@ -460,7 +465,7 @@ impl Link {
             return Ok(());
         };
         // The publisher counts at least this size.
-        let read = room.checked_sub(items.iter().filter(|it| it.item.key().is_some()).map(|it| it.item.size()).sum());
+        let read = room.checked_sub(entries.iter().filter(|it| it.event().is_none()).map(Entry::size).sum());
         if then == Then::NextPage && (read.is_none() || page.is_reset) {
             return Err(Violation);
         }
@@ -473,14 +478,12 @@ impl Link {
         next.after = next.after.max(passed);
         if let Position::At(cursor) = from
             && cursor.after < cursor.snapshot
-            && !items.is_empty()
+            && !entries.is_empty()
         {
             self.tell_position(id, cursor, queues);
         }
-        for Numbered { item, .. } in items {
-            if item.number > passed && concerns(&item, &queues.get(id).pattern) {
-                self.push(id, item, queues);
-            }
+        for new in entries.iter().filter_map(|entry| entry.after(passed)) {
+            self.push(id, new, queues);
         }
         if then != Then::NextPage || !matches!(from, Position::At(_)) {
             self.tell_position(id, next, queues);
@@ -499,15 +502,15 @@ impl Link {
         Ok(())
     }
 
-    fn on_early_page(&mut self, early: &EarlyPage, page: &Page, items: &[Numbered], queues: &mut Queues) {
+    fn on_early_page(&mut self, early: &EarlyPage, page: &Page, entries: &[Entry], queues: &mut Queues) {
         self.has_stragglers = true;
         for id in queues.with_pattern(&early.pattern) {
             let Some(passed) = self.passed(id) else { continue };
             if self.place(id).is_map != page.is_sweep || !self.stays_attached(id, passed, queues) {
                 continue;
             }
-            for new in items.iter().filter(|it| it.item.number > passed && concerns(&it.item, &early.pattern)) {
-                self.push(id, new.item.clone(), queues);
+            for new in entries.iter().filter_map(|entry| entry.after(passed)) {
+                self.push(id, new, queues);
             }
             self.place(id).mode = Mode::Attached { after: passed.max(early.next.after) };
             if self.is_current_at(early.next, page) {
@@ -537,7 +540,7 @@ impl Link {
             _ => &[Content::Incomplete, Content::Current, Content::Incomplete],
         };
         for content in contents {
-            queues.push(id, Item::unnumbered(&self.publisher, content.clone()));
+            queues.push(id, Entry::unnumbered(&self.publisher, content.clone()));
         }
     }
 
@@ -573,40 +576,51 @@ impl Link {
     }
 
     /// A hole concerns all subscriptions. Each learns of it before its next publication, or at the end of the page.
-    fn on_shared_items(&mut self, items: Vec<Numbered>, queues: &mut Queues) {
+    fn on_shared_page(&mut self, checked: &CheckedPage, queues: &mut Queues) {
         let mut hole = None;
         let mut ids = Vec::new();
-        for Numbered { item, is_replaced } in items {
-            let number = item.number;
-            match &item.content {
-                Content::Value { key, .. } | Content::Removed { key } => queues.find(key, &mut ids),
-                Content::Discarded { pattern } => {
+        let mut next_ids = Vec::new();
+        let mut rest = &checked.records[..];
+        while let Some(first) = rest.first() {
+            match first.kind {
+                RecordKind::Value { .. } | RecordKind::Removed => queues.find(checked.key(first), &mut ids),
+                RecordKind::Discarded => {
                     self.has_stragglers = true;
-                    queues.find_overlapping(pattern, &mut ids);
+                    queues.find_overlapping(checked.key(first), &mut ids);
                 }
-                _ => hole = Some((number, item.clone())),
+                RecordKind::Hole => {}
             }
+            let entry = checked.take_entry(&mut rest, |key| {
+                next_ids.clear();
+                queues.find(key, &mut next_ids);
+                next_ids == ids
+            });
             for id in ids.drain(..) {
-                if is_replaced && self.place(id).is_map {
+                if first.is_replaced && self.place(id).is_map {
                     continue;
                 }
-                if let Some((end, overrun)) = &hole {
-                    self.offer(id, *end, overrun, queues);
+                if let Some(overrun) = &hole {
+                    self.offer(id, overrun, queues);
                 }
-                self.offer(id, number, &item, queues);
+                self.offer(id, &entry, queues);
+            }
+            if first.kind == RecordKind::Hole {
+                hole = Some(entry);
             }
         }
-        if let Some((end, overrun)) = hole {
+        if let Some(overrun) = hole {
             self.has_stragglers = true;
-            self.ids().into_iter().for_each(|id| self.offer(id, end, &overrun, queues));
+            self.ids().into_iter().for_each(|id| self.offer(id, &overrun, queues));
         }
     }
 
-    /// Gives an item of a shared page to a subscription, if that is attached, lacks it and has room.
-    fn offer(&mut self, id: SubscriptionId, number: u64, item: &Arc<Item>, queues: &mut Queues) {
-        if self.passed(id).is_some_and(|after| after < number) && self.stays_attached(id, number - 1, queues) {
-            self.place(id).mode = Mode::Attached { after: number };
-            self.push(id, item.clone(), queues);
+    /// Gives an entry of a shared page to a subscription, if that is attached, lacks it and has room.
+    fn offer(&mut self, id: SubscriptionId, entry: &Entry, queues: &mut Queues) {
+        let Some(new) = self.passed(id).and_then(|number| entry.after(number)) else { return };
+        let (first, last) = new.numbers();
+        if self.stays_attached(id, first - 1, queues) {
+            self.place(id).mode = Mode::Attached { after: last };
+            self.push(id, new, queues);
         }
     }
 
@@ -652,7 +666,7 @@ impl Link {
     }
 
     fn tell(&mut self, id: SubscriptionId, content: Content, queues: &mut Queues) {
-        self.push(id, Item::unnumbered(&self.publisher, content), queues);
+        self.push(id, Entry::unnumbered(&self.publisher, content), queues);
     }
 
     /// Gives a guest a newer position, if it has got nothing since before the last milestone.
@@ -668,33 +682,26 @@ impl Link {
     fn tell_position(&self, id: SubscriptionId, cursor: Cursor, queues: &mut Queues) {
         let queue = queues.get(id);
         if queue.is_for_guest && queue.kind != Kind::Map {
-            queues.push(id, Item::unnumbered(&self.publisher, Content::Position(cursor)));
+            queues.push(id, Entry::unnumbered(&self.publisher, Content::Position(cursor)));
         }
     }
 
-    /// Adds an item to a buffer, unless it only repeats the state of the publisher.
-    fn push(&mut self, id: SubscriptionId, item: Arc<Item>, queues: &mut Queues) {
+    /// Adds an entry to a buffer, unless it only repeats the state of the publisher.
+    fn push(&mut self, id: SubscriptionId, entry: Entry, queues: &mut Queues) {
         let Place { told, is_map, .. } = self.place(id);
-        *told = match (&item.content, *told) {
+        *told = match (entry.event(), *told) {
             // A map needs no publication that has left the history.
-            (Content::Overrun | Content::Discarded { .. }, _) if *is_map => return,
-            (Content::Reset, _) => Told::Behind,
-            (Content::Overrun | Content::Discarded { .. }, Told::Overrun)
-            | (Content::Current, Told::Current)
-            | (Content::Interrupted, Told::Interrupted) => return,
-            (Content::Overrun | Content::Discarded { .. }, _) => Told::Overrun,
-            (Content::Interrupted, _) => Told::Interrupted,
-            (Content::Current, _) | (_, Told::Current) => Told::Current,
+            (Some(Content::Overrun), _) if *is_map => return,
+            (Some(Content::Reset), _) => Told::Behind,
+            (Some(Content::Overrun), Told::Overrun)
+            | (Some(Content::Current), Told::Current)
+            | (Some(Content::Interrupted), Told::Interrupted) => return,
+            (Some(Content::Overrun), _) => Told::Overrun,
+            (Some(Content::Interrupted), _) => Told::Interrupted,
+            (Some(Content::Current), _) | (_, Told::Current) => Told::Current,
             (_, Told::Incomplete) => Told::Incomplete,
             _ => Told::Behind,
         };
-        queues.push(id, item);
-    }
-}
-
-fn concerns(item: &Item, pattern: &str) -> bool {
-    match &item.content {
-        Content::Discarded { pattern: discarded } => overlaps(pattern.as_bytes(), discarded.as_bytes()),
-        _ => item.key().is_none_or(|key| matches(pattern.as_bytes(), key.as_bytes())),
+        queues.push(id, entry);
     }
 }

@@ -15,10 +15,11 @@ use self::oracle::{PATTERNS, Truth, View, random_key};
 use super::link::Next;
 use super::page::PageReader;
 use super::*;
+use crate::item::{Content, Item};
 use crate::log::{Access, Log, Settings};
 use crate::pager::Pager;
 use crate::protocol::{Cursor, Hello, PAGE_LEN, PAGE_SIZE, Page, Position, Request, Response, Sweep, Then, Violation};
-use crate::queue::Content;
+use crate::queue::pop_item;
 use crate::resumption::Known;
 use crate::{Change, Gap};
 
@@ -55,7 +56,7 @@ impl Source {
         list.push((key.to_owned(), size.is_some()));
         let Some(size) = size else { return self.log.borrow_mut().remove(key.as_bytes()) };
         let body = [&list.len().to_le_bytes()[..], &vec![0; size]].concat();
-        self.log.borrow_mut().publish(key.as_bytes(), Envelope::new(&()).unwrap(), &body).unwrap();
+        self.log.borrow_mut().publish(key.as_bytes(), &Envelope::new(&()).unwrap(), &body).unwrap();
     }
 
     fn publish_random(&self, rng: &mut Rng) {
@@ -166,7 +167,7 @@ impl Pair {
             _ => {
                 let Some(page) = self.pages.pop_front() else { return false };
                 let checked = self.reader.read(Response::Page(page)).unwrap().unwrap();
-                self.link(|link, queues| link.on_page(checked, queues)).unwrap();
+                self.link(|link, queues| link.on_page(&checked, queues)).unwrap();
                 if self.link(|link, _| link.is_unresponsive()) {
                     self.start_call();
                 }
@@ -180,12 +181,17 @@ impl Pair {
         true
     }
 
-    fn read(&mut self, id: SubscriptionId) -> Vec<Change<usize>> {
+    fn take(&mut self, id: SubscriptionId) -> Vec<Item> {
         let mut batch = VecDeque::new();
         self.router.take(id, &mut batch);
+        std::iter::from_fn(|| pop_item(&mut batch)).collect()
+    }
+
+    fn read(&mut self, id: SubscriptionId) -> Vec<Change<usize>> {
+        let mut batch = self.take(id);
         batch.retain(|item| !self.views[&id].is_map || !matches!(item.content, Content::Incomplete));
-        let convert = |item: Arc<Item>| match item.content.clone() {
-            Content::Reconnected | Content::Discarded { .. } | Content::Position(_) => {
+        let convert = |item: Item| match item.content {
+            Content::Reconnected | Content::Position(_) => {
                 unreachable!("there are no guests")
             }
             Content::Value { key, body, .. } => {
@@ -354,7 +360,7 @@ fn damaged_pages_cause_no_panic() {
         page.records = Bytes::from(records);
         page.shared = [0, page.shared, u64::MAX][rng.usize(..3)];
         match pair.reader.read(Response::Page(page)) {
-            Ok(checked) => pair.link(|link, queues| link.on_page(checked.unwrap(), queues)).unwrap(),
+            Ok(checked) => pair.link(|link, queues| link.on_page(&checked.unwrap(), queues)).unwrap(),
             Err(Violation) => refused += 1,
         }
     }
@@ -455,8 +461,7 @@ fn cursor_of_a_guest_never_ends_the_call() {
         pair.run_call();
         pair.source.publish("b", Some(0));
         pair.run_call();
-        let mut batch = VecDeque::new();
-        pair.router.take(id, &mut batch);
+        let batch = pair.take(id);
         assert_eq!(Vec::from_iter(batch.iter().filter(|it| it.key().is_some()).map(|it| it.number)), expected);
     }
 }

@@ -184,9 +184,9 @@ async fn read(
         }
         let Some(checked) = reader.read(response)? else { continue };
         let last = checked.page.is_last.then_some(checked.page.newest);
-        let is_large = checked.items.len() > 1;
+        let is_large = checked.records.len() > 1;
         let handled =
-            state.with_link(publisher, |link, queues| link.on_page(checked, queues).map(|()| link.is_unresponsive()));
+            state.with_link(publisher, |link, queues| link.on_page(&checked, queues).map(|()| link.is_unresponsive()));
         let needs_restart = handled.transpose()? == Some(true);
         if last.is_some() {
             return Ok(Ending::Publisher(last));

@@ -155,3 +155,34 @@ async fn address_in_a_value_can_be_used() {
     desks.next().await.unwrap().unwrap().1.send(7).await.unwrap();
     assert_eq!(desk.recv().await, Some(7));
 }
+
+/// A named body that its own type cannot read if `count` is 0.
+#[derive(Debug, PartialEq, Serialize, Deserialize, Message)]
+struct Stock {
+    #[serde(skip_serializing_if = "is_zero")]
+    count: u8,
+}
+
+fn is_zero(count: &u8) -> bool {
+    *count == 0
+}
+
+#[derive(Debug, PartialEq, Serialize, Deserialize, Message)]
+#[message(read_back = false)]
+struct UncheckedStock(Stock);
+
+#[tokio::test(start_paused = true)]
+async fn unreadable_value_fails_at_the_publisher_unless_its_type_is_not_read_back() {
+    const UNCHECKED: Feed<UncheckedStock> = Feed::new("unchecked");
+    let nodes = World::new(1).cluster(2).await;
+    let checked = Feed::new("checked").publisher(&nodes[0]).unwrap();
+    assert!(matches!(checked.publish("tea", &Stock { count: 0 }), Err(FeedError::Codec(_))));
+
+    let mut values = UNCHECKED.subscribe(&nodes[1], "*").await.unwrap().values();
+    let publisher = UNCHECKED.publisher(&nodes[0]).unwrap();
+    for count in [0, 1] {
+        publisher.publish("tea", &UncheckedStock(Stock { count })).unwrap();
+    }
+    assert!(matches!(values.next().await, Some(Err(Gap::Undecodable { key, .. })) if key == "tea"));
+    assert_eq!(values.next().await, Some(Ok(("tea".to_owned(), UncheckedStock(Stock { count: 1 })))));
+}

@@ -88,6 +88,11 @@ impl Envelope {
         Self { schema, body }
     }
 
+    #[cfg(feature = "macros")]
+    pub(super) fn schema(&self) -> &Schema {
+        &self.schema
+    }
+
     /// Decodes the message. As in a mailbox, the type must have the same tag and be able to read the version.
     ///
     /// An [`Address`](crate::Address) in the message is unbound: see [`decode_on`](Self::decode_on).
