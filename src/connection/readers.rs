@@ -184,11 +184,11 @@ async fn read_new(
             frames.push(first.slice_ref(rest));
             let reader = Reader::new(stream, frames, frame_timeout, driver);
             match kind {
-                StreamKind::Calls | StreamKind::Items | StreamKind::LargeCall | StreamKind::LargeMessage => {
-                    Handoff::new(read(reader, kind).in_current_span()).await
-                }
                 // Without a box, the other kinds would have unused space for this future.
-                _ => Box::pin(read(reader, kind)).await,
+                StreamKind::Control | StreamKind::Directory | StreamKind::Membership => {
+                    Box::pin(read(reader, kind)).await
+                }
+                _ => Handoff::new(read(reader, kind).in_current_span()).await,
             }
         }
         None if kind & SKIPPABLE != 0 => {
