@@ -74,7 +74,7 @@ pub struct Groups {
 
 impl Groups {
     pub(crate) fn new(shared: &Arc<Shared>) -> Self {
-        Self { shared: shared.clone(), scope: Arc::from("") }
+        Self { shared: shared.clone(), scope: Arc::default() }
     }
 
     pub(crate) fn shared(&self) -> &Arc<Shared> {

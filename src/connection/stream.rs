@@ -17,6 +17,7 @@ use crate::session::outbox::FULL_BUFFER;
 use crate::transport::connection::{MAX_LIGHT_WRITE, Sender, StreamError};
 use crate::util::buffers;
 use crate::util::clock::now;
+use crate::util::coop::run_ready_tasks;
 use crate::wire::{FrameReader, StreamKind};
 
 /// Maximum number of bytes of small frames that are passed to QUIC at once. QUIC copies them, and large copies would be
@@ -58,6 +59,7 @@ impl LaneStream {
     pub(super) async fn write(&mut self, connection: &ConnectionDriver) -> Result<ControlFlow<()>, StreamError> {
         let session = &connection.session;
         let kind = stream_kind(self.lane);
+        let mut has_written = false;
         loop {
             if kind == StreamKind::Calls && self.cost.is_none() && session.has_calls(connection.id, self.lane) {
                 connection.open_for_calls(&mut self.sender, self.lane).await?;
@@ -98,6 +100,12 @@ impl LaneStream {
                     self.written += piece;
                     if piece == rest {
                         self.finish_write(session, cost);
+                        // A sender on another thread keeps adding messages. Taking a few at a time would only compete for
+                        // its lock, which costs `send_all` a sixth of its rate (`--bench messages`).
+                        if kind == StreamKind::Messages && has_written {
+                            run_ready_tasks().await;
+                        }
+                        has_written = true;
                     } else if kind != StreamKind::Directory {
                         // Frees buffer space, so that senders can continue while the rest is written.
                         let share = cost * piece as u64 / rest as u64;

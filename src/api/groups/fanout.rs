@@ -96,7 +96,9 @@ impl Request {
                 fanout.has_used_credit |= fates.is_none();
                 Wait::Remote(RemoteWait::default())
             };
-            fanout.parts.extend(fates.map(|fates| Part { node: node.clone(), fates, wait }));
+            if let Some(fates) = fates {
+                fanout.parts.push(Part { node: node.clone(), fates, wait });
+            }
         }
         Ok(fanout)
     }

@@ -176,6 +176,16 @@ impl Outbox {
         let mut buffers = mailboxes.iter().map(|mailbox| self.buffer_of(*mailbox, body));
         let buffer = buffers.find(|buffer| *buffer != Buffer::Express).unwrap_or(Buffer::Express);
         let shared = self.flows.start_broadcast(self.max_recipients(body) as u16);
+        // Most nodes have one member, which needs no lists.
+        if let [mailbox] = *mailboxes
+            && let Some(number) = self.flows.try_accept_recipient(&request(message, mailbox, buffer, shared))
+        {
+            let to = [(mailbox, number)];
+            let id = self.register_frame(message.mode, &to, fates);
+            self.push_frame(message, schema, buffer, &to, id);
+            self.flows.end_frames();
+            return Some(shared.ticket);
+        }
         let mut to = std::mem::take(&mut self.broadcasts().recipients);
         let mut others = Vec::new();
         for &mailbox in mailboxes {
