@@ -1,4 +1,15 @@
 //! The publisher's side of one call: the patterns of a subscribing node, and its pages.
+//!
+//! There are three kinds of pages:
+//!
+//! - **Shared pages** have the publications in their order, once for all subscriptions of the node. Without them, a value would
+//!   cross the network once for each subscription. They suffice while the path and all readers keep up.
+//! - **Own pages** serve a subscription that is new, or whose buffer was full, until it has reached the shared pages. Without
+//!   them, one slow reader would hold up the others, or lose values that the history still has. See [`reads`].
+//! - **Early pages** serve one pattern ahead of the shared pages, while these are behind. Without them, a rare alarm would wait
+//!   behind the whole backlog of a busy key. See [`overtaking`].
+//!
+//! A map needs only the last value of each key, so its own and early pages are *sweeps*: see [`draft`].
 
 mod audiences;
 mod draft;
@@ -17,25 +28,21 @@ use self::reads::{Read, Reads};
 use crate::key::{check_pattern, matches};
 use crate::log::{Access, Found};
 use crate::protocol::{
-    Cursor, EarlyPage, ITEM_OVERHEAD, OwnPage, PAGE_SIZE, Page, Position, Progress, Request, SubscriptionId, Sweep,
-    Then, Violation,
+    Cursor, EarlyPage, ITEM_OVERHEAD, OwnPage, PAGE_LEN, PAGE_SIZE, Page, Position, Progress, Request, SubscriptionId,
+    Sweep, Then, Violation,
 };
 
 /// Maximum number of open reads of one call. Further requests wait in its stream.
 pub(crate) const MAX_READS: usize = 1024;
 
-/// Duration of a backlog from which early pages overtake it. They cost more than they save in a short burst.
+/// Duration of a backlog from which early pages overtake it. In a short burst with many patterns, they would only add
+/// about half to the CPU time of the publisher (`--bench messages -- feeds`).
 const OVERTAKING_DELAY: Duration = Duration::from_millis(250);
-
-/// Time after an early sweep in which a new backlog needs no such delay. A sweep ends the backlog, although the path stays full.
-const RELAPSE_TIME: Duration = Duration::from_secs(2);
 
 pub(crate) struct Pager {
     /// `None` if they have taken too much memory. The shared pages then have all keys.
     audiences: Option<Audiences>,
     backlog: Backlog,
-    /// Age of the publisher at which [`RELAPSE_TIME`] ends.
-    relapses_until: Duration,
     /// Age of the publisher at the last request for an early page.
     age: Duration,
     /// Whether a subscription was attached since the shared pages have last reached the newest publication.
@@ -68,7 +75,6 @@ impl Pager {
         Self {
             audiences: Some(Audiences::default()),
             backlog: Backlog::Empty,
-            relapses_until: Duration::ZERO,
             age: Duration::ZERO,
             has_stragglers: false,
             shared: None,
@@ -115,6 +121,10 @@ impl Pager {
     /// Returns whether the shared pages have started, and have not reached this number.
     pub(crate) fn is_before(&self, newest: u64) -> bool {
         self.shared.is_some_and(|shared| shared < newest)
+    }
+
+    pub(crate) fn is_overtaking(&self) -> bool {
+        matches!(self.backlog, Backlog::Lasting(_))
     }
 
     pub(crate) fn takes_requests(&self) -> bool {
@@ -193,9 +203,7 @@ impl Pager {
         let Backlog::Lasting(overtaking) = &mut self.backlog else { return None };
         overtaking.search(audiences, self.history_size / 4, log);
         let (selector, draft) = overtaking.next_page(shared, audiences, &mut self.drafter, log)?;
-        if draft.is_sweep {
-            self.relapses_until = age + RELAPSE_TIME;
-        }
+        assert_eq!(draft.is_sweep, selector.is_map, "the subscriber finds the audience by this flag");
         let early = EarlyPage { pattern: selector.pattern.to_string(), next: draft.cursor };
         Some(Page { early: Some(early), ..self.announce(shared, draft) })
     }
@@ -301,11 +309,6 @@ impl Pager {
                 self.backlog = Backlog::Empty;
                 self.has_stragglers = false;
             }
-            Backlog::Empty if self.age < self.relapses_until => {
-                let mut overtaking = Overtaking::new(page.cursor.after, self.has_stragglers);
-                overtaking.on_shared_page(page);
-                self.backlog = Backlog::Lasting(Box::new(overtaking));
-            }
             Backlog::Empty => self.backlog = Backlog::Since(self.age),
             Backlog::Lasting(overtaking) => overtaking.on_shared_page(page),
             Backlog::Since(_) => {}
@@ -313,6 +316,9 @@ impl Pager {
     }
 
     fn announce(&mut self, shared: u64, draft: Draft) -> Page {
+        assert!(self.announced <= shared, "the shared pages never go back");
+        assert!(shared.max(draft.cursor.after) <= draft.newest, "no page passes the newest publication");
+        assert!(draft.len <= PAGE_LEN, "the subscriber rejects a longer page");
         self.announced = shared;
         let records = draft.records.bytes.into();
         Page {

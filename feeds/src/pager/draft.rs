@@ -1,4 +1,10 @@
 //! The records of one page.
+//!
+//! A *sweep* visits the keys of a map in a fixed order, and takes the last publication of each changed one. In the order of
+//! publication, a key that changes faster than the path can follow would move to the end again and again, and never be sent.
+//!
+//! A sweep can bring a value that is ahead of the shared pages. These therefore mark the publications that are replaced, or
+//! the map would go back to an older value.
 
 use distribute::Bytes;
 use distribute::message::Envelope;
@@ -172,6 +178,7 @@ impl Drafter {
             }
         }
         taken.sort_unstable_by_key(|found| found.number);
+        debug_assert!(taken.is_sorted_by(|one, next| one.number < next.number), "a sweep visits each key once");
         for found in &taken {
             self.headers.write(found.number, &found.record, &mut draft.records, log);
         }

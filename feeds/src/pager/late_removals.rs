@@ -1,5 +1,7 @@
-//! The removals that a sweep has left out, because its map has never had their keys. They follow beside the shared pages, and
-//! hide the values of dead publishers.
+//! The removals that a sweep has left out. They follow a few at a time, beside the shared pages.
+//!
+//! A map does not need the removal of a key that this publisher has never sent it, and short-lived keys would fill a slow path
+//! with such removals. But the map may have that key from a dead publisher, and would keep showing it without the removal.
 
 use std::collections::VecDeque;
 
@@ -21,6 +23,7 @@ impl LateRemovals {
     }
 
     pub(super) fn push(&mut self, record: Encoded) {
+        assert!(record.is_removal());
         if self.size < CAPACITY {
             self.size += size_of_entry(&record);
             self.records.push_back(record);
@@ -37,6 +40,7 @@ impl LateRemovals {
             }
         }
         if self.is_empty() {
+            assert_eq!(self.size, 0, "each record has returned its memory");
             self.records.shrink_to_fit();
         }
         keys

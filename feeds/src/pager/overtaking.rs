@@ -2,6 +2,13 @@
 //!
 //! One search through the backlog finds the audiences that lack a publication. They wait in a line, whose clock counts the
 //! bytes of the shared pages. Each early page delays the next turn of its audience by its cost, so quiet audiences go first.
+//!
+//! An audience without publications also gets an empty page in two cases:
+//!
+//! - It may be a *straggler*, which was attached during the backlog, usually after a reconnect. Without the page, it would
+//!   report its publisher as interrupted for as long as the backlog lasts.
+//! - The search has passed a part of the history. Without the page, the audience would get the gaps of the shared pages,
+//!   although it has missed nothing.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,8 +18,9 @@ use crate::key::matches;
 use crate::log::{Access, Found, size_of_entry};
 use crate::protocol::Cursor;
 
-/// Ratio of early bytes to shared bytes. For bytes that the shared pages must repeat for another audience, it is the
-/// inverse, or 1 for a map.
+/// Early pages get this many bytes for each byte of the shared pages, which can then leave those values out. If another
+/// subscription still needs the values, they cross the path twice, and the shared pages get the larger part instead.
+/// Otherwise overlapping subscriptions would never catch up.
 const RATIO: usize = 4;
 
 /// Least cost of a page, in bytes and in steps.
@@ -84,6 +92,12 @@ impl Overtaking {
         self.clock += (page.records.bytes.len() + PAGE_COST) as u64;
         self.searched = self.searched.max(page.cursor.after);
         self.steps = 0;
+        debug_assert!(
+            self.line
+                .iter()
+                .all(|(due, selector)| self.turns[selector].due == *due && self.turns[selector].cursor.is_some()),
+            "each audience is in the line at most once, and has a cursor there"
+        );
     }
 
     /// Continues the search. All audiences get a page after `max_quiet_size` bytes, so that they stay within the history.
@@ -135,6 +149,7 @@ impl Overtaking {
             true => drafter.sweep(cursor, pattern, seen, accepts, log)?,
             false => drafter.fill(cursor, None, accepts, log)?,
         };
+        assert!(draft.cursor.after >= cursor.after, "an audience never goes back");
         audiences.get(&selector)?.after = draft.cursor.after;
 
         let size = draft.records.bytes.len() + PAGE_COST;

@@ -1,6 +1,7 @@
 //! The open requests for own pages, which take turns.
 //!
 //! The maps with one pattern are a *party*, which has one turn and one sweep. A map joins at the start of the next sweep.
+//! Without parties, 30 maps that start on a slow path would need 30 copies of each value before the first one is complete.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -33,6 +34,7 @@ impl Read {
     }
 
     fn include(&mut self, other: &Self) {
+        assert!(self.selector == other.selector && self.cursor.sweep == other.cursor.sweep, "a party has one sweep");
         self.cursor.snapshot = self.cursor.complete_after().min(other.cursor.complete_after());
         self.seen = self.seen.max(self.cursor.after).max(other.seen).max(other.cursor.after);
         self.cursor.after = self.cursor.after.min(other.cursor.after);
@@ -59,7 +61,8 @@ impl Reads {
         if self.has_parties && read.selector.is_map && read.is_cursor_known {
             self.parties.entry(read.selector.pattern.clone()).or_default().insert(id);
         }
-        self.by_id.insert(id, read);
+        let earlier = self.by_id.insert(id, read);
+        assert!(earlier.is_none(), "a subscription has one read");
     }
 
     pub(super) fn remove(&mut self, id: SubscriptionId) -> Option<Read> {

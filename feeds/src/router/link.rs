@@ -10,6 +10,7 @@ use std::time::Duration;
 use distribute::MailboxId;
 
 use super::page::{CheckedPage, RecordKind};
+use crate::TARGET;
 use crate::item::Content;
 use crate::protocol::{
     Cursor, EarlyPage, Hello, OwnPage, PAGE_SIZE, Page, Position, Progress, Request, SubscriptionId, Then, Violation,
@@ -569,6 +570,7 @@ impl Link {
         let Some(after) = self.passed(id) else { return false };
         let is_full = queues.get(id).is_full();
         if is_full {
+            tracing::debug!(target: TARGET, publisher = %self.publisher, after, "full subscription leaves the shared pages");
             self.request(Request::Detach { id }, queues);
             self.detach(id, Position::At(Cursor::after(after.max(number))), queues);
         }

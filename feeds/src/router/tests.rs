@@ -18,7 +18,9 @@ use super::*;
 use crate::item::{Content, Item};
 use crate::log::{Access, Log, Settings};
 use crate::pager::Pager;
-use crate::protocol::{Cursor, Hello, PAGE_LEN, PAGE_SIZE, Page, Position, Request, Response, Sweep, Then, Violation};
+use crate::protocol::{
+    Cursor, Hello, ITEM_OVERHEAD, PAGE_LEN, PAGE_SIZE, Page, Position, Request, Response, Sweep, Then, Violation,
+};
 use crate::queue::pop_item;
 use crate::resumption::Known;
 use crate::{Change, Gap};
@@ -421,29 +423,55 @@ fn early_pages_start_after_a_backlog_of_250_ms() {
     }
 }
 
-#[test]
-fn backlog_within_2_s_of_an_early_sweep_is_overtaken_at_once() {
-    for (millis, is_early) in [(1999, true), (2000, false)] {
-        let source = Source::new(usize::MAX, true);
-        let mut pager = Pager::new(usize::MAX, None);
-        let attach = Request::Attach { id: SubscriptionId(0), pattern: "*".to_owned(), is_map: true };
-        pager.on_request(attach, &source).unwrap();
-        pager.on_request(Request::Start { after: 0 }, &source).unwrap();
-        pager.set_page_size(0);
-        let publish = || (0..10).for_each(|key| source.publish(&key.to_string(), Some(0)));
-        let early_page = |pager: &mut Pager, millis| {
-            pager.shared_page(0, false, &source);
-            pager.early_page(Duration::from_millis(millis), &source)
-        };
-        publish();
-        let first = [0, 250, 250].into_iter().find_map(|millis| early_page(&mut pager, millis));
-        assert!(first.unwrap().is_sweep);
-        while pager.is_before(10) {
-            pager.shared_page(0, false, &source);
+impl Pair {
+    /// Also returns the new subscription.
+    fn with_quiet_pattern(history_size: usize) -> (Self, SubscriptionId) {
+        let mut pair = Self::new(Source::new(history_size, false));
+        let quiet = pair.subscribe("b", Kind::Live);
+        pair.settle();
+        (pair, quiet)
+    }
+
+    /// Publishes to the first subscription faster than its pages follow.
+    fn overload(&mut self) {
+        self.pager.set_page_size(0);
+        for _ in 0..200 {
+            (0..3).for_each(|_| self.source.publish("a/1", Some(0)));
+            (0..5).for_each(|step| _ = self.step(step));
         }
-        assert!(early_page(&mut pager, 250 + millis).is_none());
-        publish();
-        assert_eq!(early_page(&mut pager, 250 + millis).is_some(), is_early);
+    }
+}
+
+#[test]
+fn quiet_pattern_is_current_after_a_reconnect_beside_a_backlog() {
+    let (mut pair, quiet) = Pair::with_quiet_pattern(usize::MAX);
+    pair.reconnect();
+    pair.overload();
+    assert_eq!(pair.read(quiet), [Change::Interrupted, Change::Current], "oracle: it waits for the backlog");
+}
+
+#[test]
+fn quiet_pattern_has_no_gap_beside_an_overrun() {
+    let (mut pair, quiet) = Pair::with_quiet_pattern(10_000);
+    pair.overload();
+    assert_eq!(pair.read(quiet), [], "oracle: the gap has no cause");
+    assert!(pair.settle().contains(&Change::Gap(Gap::Overrun)));
+}
+
+/// A body has 8 bytes more than its size here, and 8 further bytes separate it from the next one.
+#[test]
+fn values_share_an_entry_up_to_4_kib_if_they_have_the_same_recipients() {
+    for (key, size, entries) in [("a/1", 2036, 1), ("a/1", 2037, 2), ("a/2", 0, 1), ("a/3", 0, 2)] {
+        let mut pair = Pair::new(Source::new(usize::MAX, false));
+        pair.subscribe("a/3", Kind::Live);
+        pair.settle();
+        pair.source.publish("a/1", Some(size));
+        pair.source.publish(key, Some(size));
+        pair.run_call();
+        let mut batch = VecDeque::new();
+        pair.router.take(SubscriptionId(1), &mut batch);
+        assert_eq!(batch.len(), entries, "{key} {size}");
+        assert_eq!(batch.iter().map(Entry::size).sum::<usize>(), 2 * (ITEM_OVERHEAD + 3 + 8 + size));
     }
 }
 

@@ -203,12 +203,19 @@ impl Call<'_> {
 
     fn page_for_attached(&mut self, has_ended: bool) -> Option<Page> {
         let source = self.source;
-        if self.window.is_some()
-            && let Some(page) = self.pager.early_page(source.started.elapsed(), source)
-        {
-            return Some(page);
+        let was_overtaking = self.pager.is_overtaking();
+        let early = if self.window.is_some() { self.pager.early_page(source.started.elapsed(), source) } else { None };
+        let page = early.or_else(|| self.pager.shared_page(source.flushed(), has_ended, source));
+        match (was_overtaking, self.pager.is_overtaking()) {
+            (false, true) => self.log("backlog lasts, so early pages start"),
+            (true, false) => self.log("backlog has ended"),
+            _ => {}
         }
-        self.pager.shared_page(source.flushed(), has_ended, source)
+        page
+    }
+
+    fn log(&self, decision: &str) {
+        tracing::debug!(target: TARGET, feed = self.source.feed, subscriber = %self.caller, "{decision}");
     }
 
     fn on_request(&mut self, request: Request) -> Outcome {
@@ -222,6 +229,12 @@ impl Call<'_> {
     }
 
     async fn send(&mut self, mut page: Page) -> Outcome {
+        if page.is_reset {
+            self.log("subscriber has missed a removal, and starts again");
+        }
+        if page.own.is_some_and(|own| own.then == Then::SharedPages) {
+            self.log("subscription has reached the shared pages");
+        }
         let size = page.records.len()
             + page.also_for.len()
             + page.late_removals.iter().map(String::len).sum::<usize>()
