@@ -185,7 +185,7 @@ impl EntityContext {
         self.send_after(Duration::ZERO, queue, key, message);
     }
 
-    /// Like [`send`](Self::send), with a [delay](crate::queue::Sending::delay).
+    /// Like [`send`](Self::send), with a [delay](crate::queue::Sending::delay). The delay starts with the save of the message.
     ///
     /// **You cannot reliably withdraw this message.** [`Consumer::cancel`](crate::queue::Consumer::cancel) does not find it
     /// while it is in the outbox. For a reminder that may become obsolete, use a timer that calls `send`, and clear its time.

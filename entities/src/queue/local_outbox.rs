@@ -244,8 +244,7 @@ impl LocalOutbox {
         let Self(opened) = self;
         opened.outbox.check(&outgoing, opened.store.dyn_max_write_size())?;
         let sequence = opened.sequence.fetch_add(1, Ordering::Relaxed);
-        let stamp = opened.outbox.stamp(SHARD, opened.epoch, sequence).await;
-        let records = outgoing.into_records(SHARD, stamp);
+        let records = opened.outbox.stamp(outgoing, SHARD, opened.epoch, sequence).await;
         let writes = [RecordWrite::without_state(SHARD, opened.epoch, records)];
         let running = opened.saves.subscribe();
         opened.flush_if_reopened();

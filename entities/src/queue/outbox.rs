@@ -168,17 +168,23 @@ impl Outbox {
     pub(crate) fn on_added(&self, records: &[Record]) {
         self.change(|lanes| {
             for record in records {
-                let Some(section) = record.name.split(' ').nth(1).and_then(SectionKey::parse) else { continue };
-                let lane = lanes.entry(section).or_default();
+                let Some(lane) = self.mark_unread(lanes, record) else { continue };
                 *lane.sizes.entry(record.shard).or_default() += record.value.len() as u64;
                 lane.size += record.value.len() as u64;
-                lane.has_delayed |= record.name.starts_with(DELAYED_PREFIX);
-                lane.read_from(order(&record.name));
-                if !lane.has_task {
-                    self.has_new_lanes.notify_one();
-                }
             }
         });
+    }
+
+    /// Lets the lane of a record read it, and returns that lane.
+    fn mark_unread<'a>(&self, lanes: &'a mut BTreeMap<SectionKey, Lane>, record: &Record) -> Option<&'a mut Lane> {
+        let section = record.name.split(' ').nth(1).and_then(SectionKey::parse)?;
+        let lane = lanes.entry(section).or_default();
+        lane.has_delayed |= record.name.starts_with(DELAYED_PREFIX);
+        lane.read_from(order(&record.name));
+        if !lane.has_task {
+            self.has_new_lanes.notify_one();
+        }
+        Some(lane)
     }
 
     pub(crate) fn stats(&self) -> OutboxStats {

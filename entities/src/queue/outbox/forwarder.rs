@@ -133,13 +133,38 @@ impl Forwarder {
         }
         self.batch.len = self.batch.len.min(if self.outbox.requests.is_of_guest() { GUEST_PAGE_LEN } else { PAGE_LEN });
         self.batch.size = self.batch.size.min(self.reader.max_size());
-        match self.reader.next(&self.epochs, self.batch).await? {
+        match self.read().await? {
             Next::Batch(batch) => self.forward_or_block(&batch).await.map(|()| true),
             Next::Damaged(record, error) => {
                 self.block(Obstacle::Lasting, RefusedMessage::new(&self.section, &record, None, error.into()))?;
                 Ok(false)
             }
             Next::Nothing => Ok(false),
+        }
+    }
+
+    async fn read(&mut self) -> Result<Next, QueueError> {
+        let next = self.reader.next(&self.epochs, self.batch).await?;
+        let Next::Batch(batch) = &next else { return Ok(next) };
+        let has_waited = self.prepare_delays(batch).await?;
+        // A message that was added meanwhile may be due before the delayed ones.
+        if has_waited && self.with_lane(|lane| lane.unread.is_some()) {
+            return Ok(self.reader.again(&self.epochs, self.batch).await?);
+        }
+        Ok(next)
+    }
+
+    /// A delay starts when its request arrives, so an empty request first waits for a gate, a host and the store. Returns
+    /// whether the batch has needed that.
+    async fn prepare_delays(&self, batch: &[Waiting]) -> Result<bool, QueueError> {
+        if self.remaining_delays(batch).is_empty() {
+            return Ok(false);
+        }
+        let no_change = Command::Release(HoldId(MessageId::random()));
+        match self.outbox.requests.ask(&self.section, no_change, self.timeout).await {
+            // The batch meets an obstacle again, and then records it.
+            Err(error) if Obstacle::of(&error).is_none() => Err(error),
+            _ => Ok(true),
         }
     }
 
@@ -213,7 +238,9 @@ impl Forwarder {
             return Ok(());
         };
         let Ok(waiting) = Waiting::decode(&record) else { return Ok(()) };
-        match self.forward(&[waiting]).await {
+        let batch = [waiting];
+        self.prepare_delays(&batch).await?;
+        match self.forward(&batch).await {
             Ok(()) => {
                 self.retries[obstacle as usize].backoff.reset();
                 self.with_lane(|lane| lane.unblock_all(obstacle));
@@ -256,11 +283,6 @@ impl Forwarder {
     }
 
     async fn send(&mut self, batch: &[Waiting]) -> Result<(), QueueError> {
-        if !self.remaining_delays(batch).is_empty() {
-            // A delay starts when its request arrives, so this one must do the waiting for a gate, a host and the store.
-            let no_change = Command::Release(HoldId(MessageId::random()));
-            self.outbox.requests.ask(&self.section, no_change, self.timeout).await?;
-        }
         let delays = self.remaining_delays(batch);
         let items = Items(batch.iter().map(|waiting| waiting.item.clone()).collect());
         let source = Source::Outbox { hold: self.hold, released: self.released };

@@ -6,10 +6,9 @@ use std::time::Duration;
 
 use distribute::{Message, Node};
 
-use crate::queue::clock::system_time;
 use crate::queue::item::{Item, decode};
 use crate::queue::name::SectionKey;
-use crate::queue::stored::{Delay, DelayedItem, Millis, delay_millis, seal};
+use crate::queue::stored::{Delay, DelayedItem, Millis, Reading, delay_millis, seal};
 use crate::queue::{Queue, QueueError};
 use crate::store::Record;
 
@@ -23,7 +22,7 @@ const DELAY_OVERHEAD: usize = 32;
 
 /// The place of a message in the [timeline](super::timeline) of its outbox.
 #[derive(Clone, Copy)]
-pub(crate) struct Stamp {
+pub(super) struct Stamp {
     pub(super) series: u64,
     pub(super) due: Millis,
     pub(super) sequence: u64,
@@ -35,7 +34,8 @@ impl fmt::Display for Stamp {
     }
 }
 
-type Addressed = (SectionKey, Item, Option<Delay>);
+/// A message with its delay.
+type Addressed = (SectionKey, Item, Option<Millis>);
 
 #[derive(Default)]
 pub(crate) struct Outgoing {
@@ -61,7 +61,7 @@ impl Outgoing {
     }
 
     pub(in crate::queue) fn one(section: SectionKey, item: Item, delay: Duration) -> Self {
-        let delay = (!delay.is_zero()).then(|| Delay { start: system_time(), length: delay_millis(delay) });
+        let delay = (!delay.is_zero()).then(|| delay_millis(delay));
         let size = section.key().len() + item.size() + RECORD_OVERHEAD + delay.map_or(0, |_| DELAY_OVERHEAD);
         Self { messages: vec![(section, item, delay)], size, error: None }
     }
@@ -93,14 +93,15 @@ impl Outgoing {
         of_queue.map(|(_, item, _)| Ok((item.key.to_string(), decode(&item.envelope()?, None)?))).collect()
     }
 
-    pub(crate) fn into_records(self, shard: u16, sent: Stamp) -> Vec<Record> {
+    /// Both times of a delayed record are from one reading, because the next owner continues the timeline from them.
+    pub(super) fn into_records(self, shard: u16, now: Reading, sequence: u64) -> Vec<Record> {
         assert!(self.error.is_none(), "the messages are checked before their save");
         let record = |(index, (section, item, delay)): (_, Addressed)| {
             let prefix = if delay.is_some() { DELAYED_PREFIX } else { PREFIX };
-            let stamp = Stamp { due: sent.due + delay.map_or(0, |delay| delay.length), ..sent };
+            let stamp = Stamp { series: now.series, due: now.time + delay.unwrap_or(0), sequence };
             let name = format!("{prefix}{section} {stamp} {index:08x} {shard:03x}");
             let value = match delay {
-                Some(delay) => seal(&name, &DelayedItem { item, delay }),
+                Some(length) => seal(&name, &DelayedItem { item, delay: Delay { start: now.system, length } }),
                 None => seal(&name, &item),
             };
             Record { shard, value, name }

@@ -25,6 +25,8 @@ pub(super) struct Reader {
     cursor: String,
     /// Shards that wait until the others have had a turn. Names start with the epoch, so some shards would always be first.
     served: BTreeSet<u16>,
+    /// The same before the last batch.
+    served_before: BTreeSet<u16>,
     /// Present while only due messages are read, because the queue has no space for delayed ones.
     pub(super) only_due_until: Option<Instant>,
 }
@@ -45,10 +47,18 @@ pub(super) enum Next {
 
 impl Reader {
     pub(super) fn new(outbox: Arc<Outbox>, section: SectionKey) -> Self {
-        Self { outbox, section, cursor: String::new(), served: BTreeSet::new(), only_due_until: None }
+        Self {
+            outbox,
+            section,
+            cursor: String::new(),
+            served: BTreeSet::new(),
+            served_before: BTreeSet::new(),
+            only_due_until: None,
+        }
     }
 
     pub(super) async fn next(&mut self, epochs: &Epochs, limits: Limits) -> Result<Next, StoreError> {
+        self.served_before.clone_from(&self.served);
         let mut page_limits = limits;
         loop {
             let (unread, has_obstacles) =
@@ -66,6 +76,12 @@ impl Reader {
                 next => return Ok(next),
             }
         }
+    }
+
+    /// Reads a batch in place of the last one, from the shards whose turn that was.
+    pub(super) async fn again(&mut self, epochs: &Epochs, limits: Limits) -> Result<Next, StoreError> {
+        self.served.clone_from(&self.served_before);
+        self.next(epochs, limits).await
     }
 
     pub(super) fn max_size(&self) -> usize {

@@ -10,7 +10,7 @@ use std::time::Duration;
 use distribute::__companion::Backoff;
 use tokio::time::sleep;
 
-use super::outgoing::{DELAYED_PREFIX, PREFIX, Stamp};
+use super::outgoing::{DELAYED_PREFIX, Outgoing, PREFIX};
 use super::timeline::{Found, Now};
 use super::waiting::Waiting;
 use super::{AFTER_FAILURE, Outbox, STORE_TIMEOUT, within};
@@ -45,9 +45,8 @@ impl Outbox {
         lock(&self.timelines).remaining(waiting, self.now())
     }
 
-    /// Returns the place in the order for the messages of a write that starts next. Like that write, it waits while the store
-    /// is unavailable.
-    pub(crate) async fn stamp(&self, shard: u16, epoch: u64, sequence: u64) -> Stamp {
+    /// Returns the records for a write that starts next. Like that write, it waits while the store is unavailable.
+    pub(crate) async fn stamp(&self, outgoing: Outgoing, shard: u16, epoch: u64, sequence: u64) -> Vec<Record> {
         if !lock(&self.timelines).has(shard, epoch) {
             // The scan of all gained shards may take seconds.
             let epoch = self.epochs.borrow().get(&shard).copied().unwrap_or(epoch);
@@ -59,8 +58,7 @@ impl Outbox {
             }
         }
         let reading = lock(&self.timelines).reading(shard, self.now());
-        let Reading { series, time, .. } = reading.expect("the shard has got a timeline");
-        Stamp { series, due: time, sequence }
+        outgoing.into_records(shard, reading.expect("the shard has got a timeline"), sequence)
     }
 
     /// Gives each shard a timeline for its epoch.
@@ -103,6 +101,8 @@ impl Outbox {
                 let found = found.entry(record.shard).or_default();
                 if record.name.starts_with(DELAYED_PREFIX) {
                     found.add_message(record);
+                    // A new plain message must not pass it before `add_stored` has run.
+                    self.change(|lanes| _ = self.mark_unread(lanes, record));
                 } else if let Ok(reading) = unseal::<Reading>(&record.name, &record.value) {
                     found.add_reading(reading);
                     readings.push((record.clone(), reading));

@@ -171,21 +171,75 @@ async fn outage_does_not_change_the_order_of_an_entity_that_moves() {
     }
 }
 
+/// Starts a host of senders whose scans of its outbox have a fault for 20 s.
+async fn host_with_faulty_scans(cluster: &Cluster, fault: Fault) -> (Member, Entities<Sender>) {
+    let member = Member::start(cluster, 3).await;
+    let until = Instant::now() + secs(20);
+    member.store.set_faults(move |operation| {
+        let is_scan = matches!(operation, StoreOperation::ScanRecords(scan) if scan.start.starts_with("outbox"));
+        (is_scan && Instant::now() < until).then(|| fault.clone())
+    });
+    let senders = Entities::new(&member.node);
+    senders.host(member.store.clone()).await.unwrap();
+    (member, senders)
+}
+
+fn unavailable() -> Fault {
+    Fault::Fail(StoreError::Unavailable("planned".to_owned()))
+}
+
+/// Returns a cluster without hosts, whose outbox of senders has a delayed message.
+async fn with_reminder(number: u64, delay: Duration) -> Cluster {
+    let cluster = Cluster::new().await;
+    let (member, senders) = host_senders(&cluster, 2).await;
+    senders.get("a").remind(number, delay).await.unwrap();
+    member.node.shutdown().await;
+    cluster
+}
+
+#[tokio::test(start_paused = true)]
+async fn first_message_of_a_new_host_does_not_pass_an_overdue_one() {
+    for fault in [Fault::Delay(millis(20)), unavailable()] {
+        let cluster = with_reminder(1, secs(5)).await;
+        sleep(secs(60)).await;
+        let host = Member::host(&cluster, 1).await;
+        let (_second, senders) = host_with_faulty_scans(&cluster, fault).await;
+        senders.get("a").remind(2, Duration::ZERO).timeout(secs(30)).await.unwrap();
+        assert_eq!(Inbox::of(&host.queues.consumer(NUMBERS, "a")).rest().await, [1, 2]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn save_that_starts_late_shortens_no_other_delay() {
+    let due = Instant::now() + secs(300);
+    let cluster = with_reminder(1, secs(300)).await;
+    let (second, senders) = host_with_faulty_scans(&cluster, unavailable()).await;
+    senders.get("a").remind(2, secs(400)).timeout(secs(30)).await.unwrap();
+    second.node.shutdown().await;
+    let _third = host_senders(&cluster, 4).await;
+    let host = Member::host(&cluster, 1).await;
+    for (time, delayed) in [(due - secs(1), 2), (due + secs(5), 1)] {
+        tokio::time::sleep_until(time).await;
+        assert_eq!(host.queues.stats(NUMBERS).await.unwrap().delayed, delayed);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn message_that_becomes_due_while_it_waits_for_a_host_passes_no_plain_one() {
+    let cluster = Cluster::new().await;
+    let (_member, senders) = host_senders(&cluster, 2).await;
+    for (number, delay) in [(2, millis(600)), (1, Duration::ZERO)] {
+        senders.get("a").remind(number, delay).await.unwrap();
+        sleep(millis(400)).await;
+    }
+    let host = Member::host(&cluster, 1).await;
+    assert_eq!(Inbox::of(&host.queues.consumer(NUMBERS, "a")).rest().await, [1, 2]);
+}
+
 #[tokio::test(start_paused = true)]
 async fn failed_scans_of_a_new_host_do_not_change_the_order() {
-    let cluster = Cluster::new().await;
-    let (first, senders) = host_senders(&cluster, 2).await;
-    senders.get("a").remind(2, secs(60)).await.unwrap();
-    first.node.shutdown().await;
-
-    let second = Member::start(&cluster, 3).await;
-    let until = Instant::now() + secs(20);
-    second.store.set_faults(move |operation| {
-        let is_scan = matches!(operation, StoreOperation::ScanRecords(scan) if scan.start.starts_with("outbox"));
-        (is_scan && Instant::now() < until).then(|| Fault::Fail(StoreError::Unavailable("planned".to_owned())))
-    });
-    let senders = Entities::<Sender>::new(&second.node);
-    senders.host(second.store.clone()).await.unwrap();
+    let cluster = with_reminder(2, secs(60)).await;
+    let (_second, senders) = host_with_faulty_scans(&cluster, unavailable()).await;
     senders.get("a").remind(1, Duration::ZERO).timeout(secs(30)).await.unwrap();
     sleep(secs(100)).await;
     let host = Member::host(&cluster, 1).await;
