@@ -3,7 +3,7 @@ package=feeds
 targets=(--lib --test feeds)
 evidence='oracle: '
 
-filters='random quiet_pattern'
+filters='random quiet_pattern map_never_goes_back'
 disable "a hole is a gap" pager/draft.rs 'number > draft.cursor.complete_after() + 1' false
 disable "a lost removal clears" log.rs 'self.lost_removal > cursor.complete_after()' false
 disable "a replay starts at the history" log.rs 'Cursor::with_snapshot(self.before_history())' 'Cursor::with_snapshot(self.newest)'

@@ -458,6 +458,22 @@ fn quiet_pattern_has_no_gap_beside_an_overrun() {
     assert!(pair.settle().contains(&Change::Gap(Gap::Overrun)));
 }
 
+/// The sweep starts with the last value of `a/0`, while the shared pages still bring the others to the first subscription.
+#[test]
+fn map_never_goes_back_to_a_replaced_value() {
+    let mut pair = Pair::new(Source::new(usize::MAX, true));
+    let map = pair.subscribe("a/*", Kind::Map);
+    pair.settle();
+    (0..20).for_each(|_| pair.source.publish("a/0", Some(0)));
+    (1..20).for_each(|key| pair.source.publish(&format!("a/{key}"), Some(0)));
+    pair.overload();
+    let mut changes = pair.read(map);
+    changes.retain(|change| matches!(change, Change::Value { key, .. } if key == "a/0"));
+    changes.dedup();
+    let last = changes.iter().position(|change| matches!(change, Change::Value { value: 20, .. }));
+    assert_eq!(last, Some(changes.len() - 1), "oracle: {changes:?}");
+}
+
 /// A body has 8 bytes more than its size here, and 8 further bytes separate it from the next one.
 #[test]
 fn values_share_an_entry_up_to_4_kib_if_they_have_the_same_recipients() {
