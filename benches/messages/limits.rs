@@ -24,7 +24,7 @@ const EXPECTED: [(Workload, f64); 7] = [
     (Workload { pattern: Pattern::GroupCall { callers: 64 }, form: Form::Struct }, 45_200.0),
     (Workload { pattern: Pattern::Send, form: Form::Struct }, 7_260.0),
     (Workload { pattern: Pattern::Send, form: Form::Named }, 58_200.0),
-    (Workload { pattern: Pattern::SendAll { mailboxes: 1 }, form: Form::Struct }, 7_630.0),
+    (Workload { pattern: Pattern::SendAll { mailboxes: 1 }, form: Form::Struct }, 7_240.0),
     (Workload { pattern: Pattern::Broadcast { mailboxes: 1 }, form: Form::Struct }, 95_000.0),
 ];
 

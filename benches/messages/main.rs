@@ -17,7 +17,7 @@
 //!
 //! Each library has one sending process and three receiving ones, each with two workers. The link between them has an MTU of
 //! 1500. The server of NATS uses TLS, and runs beside the receivers. A round ends when each receiver has decoded its last
-//! message. Ratios are medians of the rounds, with their quartiles.
+//! message. Ratios are medians of the rounds, with their quartiles. They leave out the rounds in which the peer has lost messages.
 
 mod events;
 mod feeds;
@@ -183,7 +183,11 @@ fn plainer(workload: Workload) -> Option<Workload> {
 fn warm_up(pipeline: &mut MessagePipeline) -> u64 {
     let mut count = 256;
     for _ in 0..WARM_UP_ROUNDS {
-        count = (count as f64 * ROUND_TIME / pipeline.run(count).seconds).ceil() as u64;
+        let sample = pipeline.run(count);
+        if sample.lost > 0 {
+            break;
+        }
+        count = (count as f64 * ROUND_TIME / sample.seconds).ceil() as u64;
     }
     count
 }
@@ -223,19 +227,32 @@ fn print_table(workloads: &[Workload], peers: &[Peer<'_>], rounds: usize) -> Vec
 
 /// Measures a workload, and returns the quartiles of the ratio to the first peer.
 fn print_row(workload: Workload, peers: &[Peer<'_>], rounds: usize) -> [f64; 3] {
-    let pipelines =
-        [Some(start(Access::ours(), workload))].into_iter().chain(peers.iter().map(|it| (it.start)(workload)));
-    let mut loads = Vec::from_iter(pipelines.map(|pipeline| pipeline.map(|mut it| (warm_up(&mut it), it))));
-    let samples = take_turns(&mut loads, rounds, |load| load.as_mut().map(|(count, pipeline)| pipeline.run(*count)));
+    let own = Peer::new("distribute", |workload| Some(start(Access::ours(), workload)));
+    let prepare = |peer: &Peer<'_>| (peer.start)(workload).map(|mut pipeline| (warm_up(&mut pipeline), pipeline));
+    let mut loads = Vec::from_iter([&own].into_iter().chain(peers).map(|peer| (peer, prepare(peer))));
+    let samples = take_turns(&mut loads, rounds, |(peer, load)| {
+        let (count, pipeline) = load.as_mut()?;
+        let sample = pipeline.run(*count);
+        // Under this load, zenoh sometimes loses a connection for good.
+        if sample.lost > 0 {
+            drop(load.take());
+            *load = prepare(peer);
+        }
+        Some(sample)
+    });
     let mut samples: Vec<Vec<Sample>> = samples.into_iter().map(|it| it.into_iter().flatten().collect()).collect();
     let ours = samples.remove(0);
 
-    let spread = |peer: &[Sample]| quartiles(ours.iter().zip(peer).map(|(ours, peer)| ours.rate() / peer.rate()));
-    let cells = samples.iter().map(|peer| if peer.is_empty() { String::new() } else { ratios::format(spread(peer)) });
+    let spread = |peer: &[Sample]| {
+        let mut complete = ours.iter().zip(peer).filter(|(_, peer)| peer.lost == 0).peekable();
+        complete.peek()?;
+        Some(quartiles(complete.map(|(ours, peer)| ours.rate() / peer.rate())))
+    };
+    let cells = samples.iter().map(|peer| spread(peer).map(ratios::format).unwrap_or_default());
     let cells = Vec::from_iter(cells).join(" | ");
     let rate = quartiles(ours.iter().map(Sample::rate))[1];
     let lost: u64 = ours.iter().map(|sample| sample.lost).sum();
     let lost_by_peers: u64 = samples.iter().flatten().map(|sample| sample.lost).sum();
     println!("| {workload} | {rate:.0} | {cells} | {lost} ({lost_by_peers}) |");
-    spread(&samples[0])
+    spread(&samples[0]).expect("the first peer completes a round")
 }
