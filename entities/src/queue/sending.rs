@@ -88,7 +88,8 @@ impl Sending {
     ///
     /// **When the message is due, it joins the end of its key's queue.** It thus holds up no later message, and
     /// messages with the same delay keep their order. The time that it spends in an outbox counts towards the delay.
-    /// [`Consumer::cancel`](super::Consumer::cancel) discards it once the queue has it.
+    /// [`Consumer::cancel`](super::Consumer::cancel) discards it once the queue has it. From then on, it does not wait for
+    /// messages that an outage keeps in an outbox.
     ///
     /// Setting the system's clock changes no running delay. That clock measures only the time between two processes, and each
     /// step counts as a correction.
