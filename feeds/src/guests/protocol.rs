@@ -192,7 +192,7 @@ pub(super) enum Update {
     Silent,
 }
 
-/// The first two variants apply to all later events. The others are the [contents](crate::queue::Content) of items.
+/// The first two variants apply to all later events. The others are the [contents](crate::item::Content) of items.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum Event {
     Publisher(MailboxId),
