@@ -45,7 +45,7 @@ async fn messages_arrive_once_and_in_order_under_packet_loss() {
 #[tokio::test(start_paused = true)]
 #[cfg(feature = "slow")]
 async fn address_change_loses_no_message() {
-    const MESSAGES: u64 = 100_000;
+    const MESSAGES: u64 = 150_000;
     let world = World::new(2);
     let (a, b) = world.pair_with_nat().await;
     let mut inbox = b.mailbox::<u64>();

@@ -238,11 +238,17 @@ async fn transfers_empty_the_queue_of_a_path_that_has_slowed_down() {
 #[tokio::test(start_paused = true)]
 #[cfg(feature = "slow")]
 async fn long_queue_of_plain_cubic_does_not_starve_a_transfer() {
-    let world = world(&path(1, millis(40)).queue(250_000));
-    let mut ours = start_flow(&world, 1, CongestionControl::LossTolerant, SMALL).await;
-    let mut cubic = start_flow(&world, 2, CongestionControl::Cubic, SMALL).await;
-    sleep(secs(400)).await;
-    let ratio = ours.0.received() as f64 / cubic.0.received() as f64;
+    // A single run varies by 0.1 with its seed, and with the order of the tasks.
+    let mut ratios = Vec::new();
+    for seed in kit::test_env::seeds(1..9) {
+        let world = World::new(seed);
+        world.network.set_conditions(path(1, millis(40)).queue(250_000));
+        let mut ours = start_flow(&world, 1, CongestionControl::LossTolerant, SMALL).await;
+        let mut cubic = start_flow(&world, 2, CongestionControl::Cubic, SMALL).await;
+        sleep(secs(400)).await;
+        ratios.push(ours.0.received() as f64 / cubic.0.received() as f64);
+    }
+    let ratio = ratios.iter().sum::<f64>() / ratios.len() as f64;
     kit::print_measurement(format!("ratio to CUBIC in a queue of 2 s: {ratio:.2}"));
     assert!((0.4..2.0).contains(&ratio));
 }
