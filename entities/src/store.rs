@@ -49,6 +49,7 @@ mod scans;
 #[cfg(feature = "sqlite")]
 mod sqlite;
 mod transfer;
+mod users;
 
 use std::any::type_name;
 use std::future::ready;

@@ -1,7 +1,5 @@
 //! A store that one node serves to the others.
 
-mod users;
-
 use std::future::pending;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
@@ -15,8 +13,8 @@ use distribute::rpc::{Call, ServiceHandle};
 use distribute::{Bytes, Node, NodeId, NodeName};
 use tokio::sync::oneshot;
 
-use self::users::Users;
 use super::checked::{WRITE_OVERHEAD, has_timers, outcomes, without_checks};
+use super::users::Users;
 use super::{
     Change, CheckedWrite, Checkpoint, DynStore, KeyScan, Record, RecordRemoval, RecordScan, RecordWrite, Row,
     SaveOutcome, Store, TimedState, TimerScan, Write, impl_store, unsupported,
