@@ -16,8 +16,8 @@ replace store/memory.rs 'let is_owner = self.version(&write' 'let is_owner = cra
 replace store/memory.rs 'if !is_owner' 'if !crate::lacks("epoch") && !is_owner'
 replace store/memory.rs '|stored: &Write| ' '|stored: &Write| !crate::lacks("sequence") && '
 replace store/checked.rs 'let Some(stored) = ' 'if crate::lacks("sequence") || crate::lacks("state") { return true; } let Some(stored) = '
-replace store/sqlite.rs 'let is_owner = ' 'let is_owner = crate::lacks("epoch") || '
-replace store/sqlite.rs '(SAVE)' '(crate::without(SAVE, "sequence", "sequence < ?5"))'
+replace store/sqlite/tables.rs 'let is_owner = ' 'let is_owner = crate::lacks("epoch") || '
+replace store/sqlite/tables.rs '(SAVE)' '(crate::without(SAVE, "sequence", "sequence < ?5"))'
 replace store/postgres.rs 'sql::SAVE, ' 'crate::without(crate::without(sql::SAVE, "sequence", "s.sequence < excluded.sequence"),
     "epoch", "(name, epoch) IN (SELECT name, epoch FROM owned)"), '
 replace store/postgres.rs 'sql::SAVE_CHECKED' 'crate::without(sql::SAVE_CHECKED, "state",

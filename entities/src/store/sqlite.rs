@@ -1,11 +1,9 @@
 //! A store in a file of SQLite.
 
-mod files;
-mod keys;
-mod records;
+pub(super) mod files;
 mod reserve;
-mod room;
-mod timers;
+pub(super) mod room;
+pub(super) mod tables;
 mod write_lock;
 
 use std::path::{Path, PathBuf};
@@ -14,47 +12,25 @@ use std::time::Duration;
 
 use distribute::Bytes;
 use rusqlite::config::DbConfig;
-use rusqlite::{Connection, ErrorCode, OpenFlags, OptionalExtension, Statement, TransactionBehavior, params};
+use rusqlite::{Connection, ErrorCode, OpenFlags, TransactionBehavior};
 use tokio::sync::Mutex;
 use tokio::task::spawn_blocking;
 
 use self::files::Files;
 use self::room::{Purpose, Room};
+use self::tables::Tables;
 use self::write_lock::WriteLock;
-use super::checked::has_timers;
 use super::{
     Change, CheckedWrite, KeyScan, Record, RecordRemoval, RecordScan, RecordWrite, Row, SaveOutcome, Store, SyncFuture,
-    TimedState, TimerScan, Write, check_format, impl_store, load_batch,
+    TimedState, TimerScan, Write, check_format, impl_store,
 };
 use crate::error::StoreError;
 use crate::key::Key;
 use crate::{BoxFuture, TARGET};
 
-const TABLES: &str = "
+pub(super) const FORMAT_TABLE: &str = "
     CREATE TABLE distribute_entities_format (version INTEGER NOT NULL) STRICT;
-    INSERT INTO distribute_entities_format VALUES (1);
-    CREATE TABLE distribute_entities_rows (
-        kind TEXT NOT NULL, name TEXT NOT NULL, version INTEGER NOT NULL, value BLOB NOT NULL,
-        PRIMARY KEY (kind, name)
-    ) STRICT, WITHOUT ROWID;
-    CREATE TABLE distribute_entities_states (
-        kind TEXT NOT NULL, key BLOB NOT NULL, shard INTEGER NOT NULL, epoch INTEGER NOT NULL,
-        sequence INTEGER NOT NULL, state BLOB,
-        PRIMARY KEY (kind, key)
-    ) STRICT;";
-
-const ROWS: &str =
-    "SELECT name, version, value FROM distribute_entities_rows WHERE kind = ?1 AND name >= ?2 AND name < ?2 || '~'";
-const CREATE: &str = "INSERT INTO distribute_entities_rows VALUES (?1, ?2, ?3 + 1, ?4) ON CONFLICT DO NOTHING";
-const REPLACE: &str =
-    "UPDATE distribute_entities_rows SET version = ?3 + 1, value = ?4 WHERE kind = ?1 AND name = ?2 AND version = ?3";
-const DELETE: &str = "DELETE FROM distribute_entities_rows WHERE kind = ?1 AND name = ?2 AND version = ?3";
-const LOAD: &str = "SELECT state FROM distribute_entities_states WHERE kind = ?1 AND key = ?2";
-const LAST_WRITE: &str = "SELECT epoch, sequence, state FROM distribute_entities_states WHERE kind = ?1 AND key = ?2";
-const IS_OWNER: &str = "SELECT 1 FROM distribute_entities_rows WHERE kind = ?1 AND name = ?2 AND version = ?3";
-const SAVE: &str = "
-    INSERT INTO distribute_entities_states VALUES (?1, ?2, ?3, ?4, ?5, ?6)
-    ON CONFLICT DO UPDATE SET epoch = ?4, sequence = ?5, state = ?6 WHERE epoch <> ?4 OR sequence < ?5";
+    INSERT INTO distribute_entities_format VALUES (1);";
 
 /// Time between two attempts to get the lock of the file. SQLite's own delays grow, so a busy process would keep it.
 const LOCK_INTERVAL: Duration = Duration::from_micros(500);
@@ -128,7 +104,7 @@ impl Drop for Handle {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum IfMissing {
+pub(super) enum IfMissing {
     Create,
     Fail,
 }
@@ -176,7 +152,13 @@ impl SqliteStore {
     pub async fn backup(&self, path: impl AsRef<Path>) -> Result<(), StoreError> {
         let target = absolute(path)?;
         let files = self.files.clone();
-        spawn_blocking(move || files.backup(&target)).await.map_err(stopped)?
+        let backup = move || {
+            files.backup(&target, |copy| {
+                let source = connect(&files.path, IfMissing::Fail).map_err(|error| store_error(&files.path, &error))?;
+                files::copy_database(&source, copy).map_err(|error| store_error(&target, &error))
+            })
+        };
+        spawn_blocking(backup).await.map_err(stopped)?
     }
 
     fn open_boxed(path: PathBuf, if_missing: IfMissing) -> SyncFuture<'static, Result<Self, StoreError>> {
@@ -189,21 +171,8 @@ impl SqliteStore {
         if if_missing == IfMissing::Fail && path.try_exists().is_ok_and(|exists| !exists) {
             return Err(no_store());
         }
-        // SQLite would overwrite a file of one byte.
-        if path.metadata().is_ok_and(|file| file.is_file() && (1..MIN_FILE_SIZE).contains(&file.len())) {
-            return Err(StoreError::InvalidContent(format!("{}: file is not a database", path.display())));
-        }
         let failed = |error| open_error(&path, &error);
-        let size = files::size_at_rest(&path).unwrap_or(0);
-        let mut writer = connect(&path, if_missing).map_err(failed)?;
-        // SQLite would fill the last page with zeros.
-        if column::<u32>(&writer, "PRAGMA page_size")
-            .map_err(failed)?
-            .iter()
-            .any(|page| !size.is_multiple_of((*page).into()))
-        {
-            return Err(StoreError::InvalidContent(format!("{}: file is malformed or truncated", path.display())));
-        }
+        let mut writer = connect_checked(&path, if_missing)?;
         // A reader first, because the write lock may be taken for long.
         for behavior in [TransactionBehavior::Deferred, TransactionBehavior::Immediate] {
             let transaction = writer.transaction_with_behavior(behavior).map_err(failed)?;
@@ -217,7 +186,9 @@ impl SqliteStore {
             } else if if_missing == IfMissing::Fail {
                 return Err(no_store());
             } else if matches!(behavior, TransactionBehavior::Immediate) {
-                transaction.execute_batch(TABLES).and_then(|()| transaction.commit()).map_err(failed)?;
+                transaction.execute_batch(FORMAT_TABLE).map_err(failed)?;
+                transaction.execute_batch(tables::FIRST_TABLES).map_err(failed)?;
+                transaction.commit().map_err(failed)?;
             }
         }
         // This statement does not call the busy handler if that could deadlock with another process.
@@ -254,10 +225,13 @@ impl SqliteStore {
 
     async fn read<T: Send + 'static>(
         &self,
-        work: impl FnOnce(&Connection) -> rusqlite::Result<T> + Send + 'static,
+        kind: &str,
+        work: impl FnOnce(Tables<'_>) -> rusqlite::Result<T> + Send + 'static,
     ) -> Result<T, StoreError> {
-        let read = |Handle { connection, files, .. }: &mut Handle| {
-            let result = connection.transaction().and_then(|transaction| work(&transaction));
+        let kind = kind.to_owned();
+        let read = move |Handle { connection, files, .. }: &mut Handle| {
+            let transaction = connection.transaction();
+            let result = transaction.and_then(|transaction| work(Tables::new(&transaction, &kind)));
             result.map_err(|error| store_error(&files.path, &error))
         };
         run(&self.reader, read).await
@@ -265,9 +239,12 @@ impl SqliteStore {
 
     async fn write<T: Send + 'static>(
         &self,
+        kind: &str,
         purpose: Purpose,
-        work: impl Fn(&Connection) -> rusqlite::Result<T> + Send + 'static,
+        work: impl Fn(Tables<'_>) -> rusqlite::Result<T> + Send + 'static,
     ) -> Result<T, StoreError> {
+        let kind = kind.to_owned();
+        let work = move |connection: &Connection| work(Tables::new(connection, &kind));
         run(&self.writer, move |handle| handle.room.write(&mut handle.connection, purpose, work)).await
     }
 }
@@ -290,11 +267,28 @@ async fn run<T: Send + 'static>(
 }
 
 /// SQLite gives some relative names a special meaning, such as `:memory:`.
-fn absolute(path: impl AsRef<Path>) -> Result<PathBuf, StoreError> {
+pub(super) fn absolute(path: impl AsRef<Path>) -> Result<PathBuf, StoreError> {
     std::path::absolute(path).map_err(|error| StoreError::InvalidLocation(error.to_string()))
 }
 
-fn connect(path: &Path, if_missing: IfMissing) -> rusqlite::Result<Connection> {
+/// Like [`connect`], but rejects the files that SQLite would change although they are no complete database.
+pub(super) fn connect_checked(path: &Path, if_missing: IfMissing) -> Result<Connection, StoreError> {
+    // SQLite would overwrite a file of one byte.
+    if path.metadata().is_ok_and(|file| file.is_file() && (1..MIN_FILE_SIZE).contains(&file.len())) {
+        return Err(StoreError::InvalidContent(format!("{}: file is not a database", path.display())));
+    }
+    let failed = |error| open_error(path, &error);
+    let size = files::size_at_rest(path).unwrap_or(0);
+    let connection = connect(path, if_missing).map_err(failed)?;
+    // SQLite would fill the last page with zeros.
+    let page_sizes = column::<u32>(&connection, "PRAGMA page_size").map_err(failed)?;
+    if page_sizes.iter().any(|page_size| !size.is_multiple_of((*page_size).into())) {
+        return Err(StoreError::InvalidContent(format!("{}: file is malformed or truncated", path.display())));
+    }
+    Ok(connection)
+}
+
+pub(super) fn connect(path: &Path, if_missing: IfMissing) -> rusqlite::Result<Connection> {
     let mut flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
     flags.set(OpenFlags::SQLITE_OPEN_CREATE, if_missing == IfMissing::Create);
     #[allow(unused_mut, reason = "only later versions of rusqlite need it")]
@@ -307,23 +301,23 @@ fn connect(path: &Path, if_missing: IfMissing) -> rusqlite::Result<Connection> {
     Ok(connection)
 }
 
-fn column<T: rusqlite::types::FromSql>(connection: &Connection, query: &str) -> rusqlite::Result<Vec<T>> {
+pub(super) fn column<T: rusqlite::types::FromSql>(connection: &Connection, query: &str) -> rusqlite::Result<Vec<T>> {
     connection.prepare(query)?.query_map([], |row| row.get(0))?.collect()
 }
 
-fn stopped(error: tokio::task::JoinError) -> StoreError {
+pub(super) fn stopped(error: tokio::task::JoinError) -> StoreError {
     StoreError::Unavailable(error.to_string())
 }
 
 /// SQLite reports an error of I/O if the index of the log has no space. Within a commit, that has an unknown effect.
-fn open_error(path: &Path, error: &rusqlite::Error) -> StoreError {
+pub(super) fn open_error(path: &Path, error: &rusqlite::Error) -> StoreError {
     match error.sqlite_error().map(|error| i32::from(error.extended_code)) {
         Some(rusqlite::ffi::SQLITE_IOERR_SHMSIZE) => StoreError::Full(format!("{}: {error}", path.display())),
         _ => store_error(path, error),
     }
 }
 
-fn store_error(path: &Path, error: &rusqlite::Error) -> StoreError {
+pub(super) fn store_error(path: &Path, error: &rusqlite::Error) -> StoreError {
     let reason = format!("{}: {error}", path.display());
     match error.sqlite_error_code() {
         Some(ErrorCode::DiskFull) => StoreError::Full(reason),
@@ -363,72 +357,41 @@ impl SqliteStore {
     }
 
     async fn read_rows(&self, kind: &str, prefix: &str) -> Result<Vec<Row>, StoreError> {
-        let arguments = [kind.to_owned(), prefix.to_owned()];
-        let row = |row: &rusqlite::Row<'_>| {
-            let (version, value): (i64, Vec<u8>) = (row.get(1)?, row.get(2)?);
-            Ok(Row { name: row.get(0)?, version: version.cast_unsigned(), value: value.into() })
-        };
-        let read = move |connection: &Connection| connection.prepare(ROWS)?.query_map(arguments, row)?.collect();
-        self.read(read).await
+        let prefix = prefix.to_owned();
+        self.read(kind, move |tables| tables.rows(&prefix)).await
     }
 
     async fn swap_rows(&self, kind: &str, changes: &[Change]) -> Result<Vec<bool>, StoreError> {
-        let kind = kind.to_owned();
         let changes = changes.to_vec();
-        let swap = move |connection: &Connection| {
-            let mut create = connection.prepare(CREATE)?;
-            let mut replace = connection.prepare(REPLACE)?;
-            let mut delete = connection.prepare(DELETE)?;
-            let swap = |Change { name, version, value }: &Change| {
-                let version = version.cast_signed();
-                let changed = match value.as_deref() {
-                    None => delete.execute(params![kind, name, version]),
-                    Some(value) if version == 0 => create.execute(params![kind, name, version, value]),
-                    Some(value) => replace.execute(params![kind, name, version, value]),
-                };
-                Ok(changed? == 1)
-            };
-            changes.iter().map(swap).collect()
-        };
-        self.write(Purpose::Upkeep, swap).await
+        self.write(kind, Purpose::Upkeep, move |tables| tables.swap(&changes)).await
     }
 
     async fn load_states(&self, kind: &str, keys: &[Key]) -> Result<Vec<Option<Bytes>>, StoreError> {
-        let kind = kind.to_owned();
         let keys = keys.to_vec();
-        self.read(move |connection| load(connection, &kind, &keys)).await
+        self.read(kind, move |tables| tables.load(&keys)).await
     }
 
     async fn load_timed_states(&self, kind: &str, keys: &[Key]) -> Result<Vec<TimedState>, StoreError> {
-        let kind = kind.to_owned();
         let keys = keys.to_vec();
-        let load = move |connection: &Connection| {
-            let states = load(connection, &kind, &keys)?;
-            timers::add_to_states(connection, &kind, &keys, states)
-        };
-        self.read(load).await
+        self.read(kind, move |tables| tables.load_timed(&keys)).await
     }
 
     async fn read_timers(&self, kind: &str, scan: &TimerScan) -> Result<Vec<(u64, Key)>, StoreError> {
-        let kind = kind.to_owned();
         let scan = scan.clone();
-        self.read(move |connection| timers::scan(connection, &kind, &scan)).await
+        self.read(kind, move |tables| tables.scan_timers(&scan)).await
     }
 
     async fn read_keys(&self, kind: &str, scan: &KeyScan) -> Result<Vec<Key>, StoreError> {
-        let kind = kind.to_owned();
         let scan = scan.clone();
-        self.read(move |connection| keys::scan(connection, &kind, &scan)).await
+        self.read(kind, move |tables| tables.scan_keys(&scan)).await
     }
 
     /// Examines fewer keys if the log has no room for their removal.
     async fn delete_tombstones(&self, kind: &str, scan: &KeyScan) -> Result<Option<Key>, StoreError> {
         let mut limit = scan.limit;
         loop {
-            let kind = kind.to_owned();
             let scan = KeyScan { limit, ..scan.clone() };
-            let remove = move |connection: &Connection| keys::remove_tombstones(connection, &kind, &scan);
-            match self.write(Purpose::Upkeep, remove).await {
+            match self.write(kind, Purpose::Upkeep, move |tables| tables.remove_tombstones(&scan)).await {
                 Err(StoreError::Full(_)) if limit > 1 => limit /= 2,
                 result => return result,
             }
@@ -436,102 +399,39 @@ impl SqliteStore {
     }
 
     async fn save_states(&self, kind: &str, writes: &[Write]) -> Result<Vec<bool>, StoreError> {
-        let kind = kind.to_owned();
         let writes = writes.to_vec();
-        let purpose = Purpose::of(writes.iter().any(|write| write.state.is_some()));
-        let save = move |connection: &Connection| {
-            let mut states = States::new(connection, &kind)?;
-            writes.iter().map(|write| states.save(write)).collect()
-        };
-        self.write(purpose, save).await
+        self.write(kind, Purpose::of_writes(&writes), move |tables| tables.save(&writes)).await
     }
 
     async fn replace_states(&self, kind: &str, writes: &[CheckedWrite]) -> Result<Vec<SaveOutcome>, StoreError> {
-        let kind = kind.to_owned();
         let writes = writes.to_vec();
-        let purpose = Purpose::of(writes.iter().any(|checked| checked.write.state.is_some()));
-        let save = move |connection: &Connection| {
-            let mut states = States::new(connection, &kind)?;
-            let outcomes = writes.iter().map(|write| states.replace(write)).collect::<Result<Vec<_>, _>>()?;
-            if has_timers(&writes) {
-                timers::change(connection, &kind, &writes, &outcomes)?;
+        let purpose = Purpose::of_writes(writes.iter().map(|checked| &checked.write));
+        self.write(kind, purpose, move |tables| tables.save_checked(&writes)).await
+    }
+
+    async fn add_records(&self, kind: &str, writes: &[RecordWrite]) -> Result<Vec<SaveOutcome>, StoreError> {
+        let writes = writes.to_vec();
+        self.write(kind, Purpose::of_records(&writes), move |tables| tables.save_with_records(&writes)).await
+    }
+
+    async fn read_records(&self, kind: &str, scan: &RecordScan) -> Result<Vec<Record>, StoreError> {
+        let scan = scan.clone();
+        self.read(kind, move |tables| tables.scan_records(&scan)).await
+    }
+
+    /// Uses several transactions if the log has no room for one.
+    async fn delete_records(&self, kind: &str, removals: &[RecordRemoval]) -> Result<Vec<bool>, StoreError> {
+        let mut passed = Vec::new();
+        let mut max_len = removals.len();
+        while passed.len() < removals.len() {
+            let part: Vec<_> = removals[passed.len()..].iter().take(max_len).cloned().collect();
+            match self.write(kind, Purpose::Upkeep, move |tables| tables.remove_records(&part)).await {
+                Ok(results) => passed.extend(results),
+                Err(StoreError::Full(_)) if max_len > 1 => max_len /= 2,
+                Err(error) if passed.is_empty() => return Err(error),
+                Err(error) => return Err(StoreError::Unavailable(format!("only some records were removed: {error}"))),
             }
-            Ok(outcomes)
-        };
-        self.write(purpose, save).await
-    }
-}
-
-fn load(connection: &Connection, kind: &str, keys: &[Key]) -> rusqlite::Result<Vec<Option<Bytes>>> {
-    let mut statement = connection.prepare(LOAD)?;
-    load_batch(keys, |key| {
-        let state = statement.query_row(params![kind, key.as_bytes()], |row| row.get::<_, Option<Vec<u8>>>(0));
-        Ok(state.optional()?.flatten().map(Bytes::from))
-    })
-}
-
-/// The statements for the writes of one kind.
-struct States<'a> {
-    kind: &'a str,
-    is_owner: Statement<'a>,
-    last_write: Statement<'a>,
-    save: Statement<'a>,
-}
-
-impl<'a> States<'a> {
-    fn new(connection: &'a Connection, kind: &'a str) -> rusqlite::Result<Self> {
-        Ok(Self {
-            kind,
-            is_owner: connection.prepare(IS_OWNER)?,
-            last_write: connection.prepare(LAST_WRITE)?,
-            save: connection.prepare(SAVE)?,
-        })
-    }
-
-    fn save(&mut self, write: &Write) -> rusqlite::Result<bool> {
-        let is_owner = self.is_owner(&write.shard_row(), write.epoch)?;
-        if is_owner {
-            self.put(write)?;
         }
-        Ok(is_owner)
-    }
-
-    fn replace(&mut self, checked: &CheckedWrite) -> rusqlite::Result<SaveOutcome> {
-        if !self.is_owner(&checked.write.shard_row(), checked.write.epoch)? {
-            return Ok(SaveOutcome::Fenced);
-        }
-        if !checked.may_replace(self.last_write(&checked.write.key)?.as_ref()) {
-            return Ok(SaveOutcome::Conflict);
-        }
-        self.put(&checked.write)?;
-        Ok(SaveOutcome::Saved)
-    }
-
-    fn is_owner(&mut self, shard_row: &str, epoch: u64) -> rusqlite::Result<bool> {
-        self.is_owner.exists(params![self.kind, shard_row, epoch.cast_signed()])
-    }
-
-    fn last_write(&mut self, key: &Key) -> rusqlite::Result<Option<Write>> {
-        let write = |row: &rusqlite::Row<'_>| {
-            Ok(Write {
-                key: key.clone(),
-                epoch: row.get::<_, i64>(0)?.cast_unsigned(),
-                sequence: row.get::<_, i64>(1)?.cast_unsigned(),
-                state: row.get::<_, Option<Vec<u8>>>(2)?.map(Bytes::from),
-            })
-        };
-        self.last_write.query_row(params![self.kind, key.as_bytes()], write).optional()
-    }
-
-    fn put(&mut self, Write { key, epoch, sequence, state }: &Write) -> rusqlite::Result<()> {
-        let values = params![
-            self.kind,
-            key.as_bytes(),
-            key.shard(),
-            epoch.cast_signed(),
-            sequence.cast_signed(),
-            state.as_deref()
-        ];
-        self.save.execute(values).map(drop)
+        Ok(passed)
     }
 }

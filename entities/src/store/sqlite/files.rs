@@ -7,7 +7,9 @@ use std::hash::{BuildHasher, RandomState};
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
-use super::{IfMissing, MIN_FILE_SIZE, connect, store_error};
+use rusqlite::Connection;
+
+use super::MIN_FILE_SIZE;
 use crate::error::StoreError;
 
 const SUFFIXES: [&str; 2] = ["-wal", "-shm"];
@@ -16,15 +18,15 @@ const SUFFIXES: [&str; 2] = ["-wal", "-shm"];
 type FileId = (u64, u64);
 
 #[derive(Debug)]
-pub(super) struct Files {
-    pub(super) path: PathBuf,
+pub(crate) struct Files {
+    pub(crate) path: PathBuf,
     log: PathBuf,
     opened: Vec<(PathBuf, FileId)>,
 }
 
 impl Files {
     /// Identifies the files of an open database.
-    pub(super) fn of(path: PathBuf) -> Result<Self, StoreError> {
+    pub(crate) fn of(path: PathBuf) -> Result<Self, StoreError> {
         let target = path.canonicalize().map_err(|error| file_error(&path, &error))?;
         let paths = [path.clone()].into_iter().chain(SUFFIXES.map(|suffix| with_suffix(&target, suffix)));
         let opened = paths.filter_map(|path| path.metadata().ok().map(|file| (path, file_id(&file)))).collect();
@@ -32,7 +34,7 @@ impl Files {
     }
 
     /// Returns the reason why the next start would not read the open files.
-    pub(super) fn check(&self) -> Result<(), String> {
+    pub(crate) fn check(&self) -> Result<(), String> {
         for (path, id) in &self.opened {
             let cause = match path.metadata() {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => "deleted or moved",
@@ -48,12 +50,17 @@ impl Files {
     }
 
     /// A checkpoint may empty the log, and the next commit then writes its header. Otherwise that commit leaves a hole.
-    pub(super) fn has_damaged_log(&self) -> bool {
+    pub(crate) fn has_damaged_log(&self) -> bool {
         let mut start = [0; 4];
         File::open(&self.log).and_then(|mut log| log.read_exact(&mut start)).is_ok() && start == [0; 4]
     }
 
-    pub(super) fn backup(&self, target: &Path) -> Result<(), StoreError> {
+    /// Lets `fill` write an empty file, which gets the name `target` when it is complete and on the disk.
+    pub(crate) fn backup<T>(
+        &self,
+        target: &Path,
+        fill: impl FnOnce(&Path) -> Result<T, StoreError>,
+    ) -> Result<T, StoreError> {
         self.check().map_err(StoreError::InvalidLocation)?;
         // SQLite would apply a remaining log to the copy.
         for path in ["", "-wal", "-journal"].map(|suffix| with_suffix(target, suffix)) {
@@ -62,19 +69,22 @@ impl Files {
             }
         }
         let partial = with_suffix(target, &format!(".{:016x}.partial", RandomState::new().hash_one(())));
-        let copied = self.copy(&partial, target);
+        let copied = self.copy(&partial, target, fill);
         let _ = fs::remove_file(&partial);
         copied
     }
 
-    fn copy(&self, partial: &Path, target: &Path) -> Result<(), StoreError> {
+    fn copy<T>(
+        &self,
+        partial: &Path,
+        target: &Path,
+        fill: impl FnOnce(&Path) -> Result<T, StoreError>,
+    ) -> Result<T, StoreError> {
         let failed = |error| file_error(target, &error);
         let file = File::create_new(partial).map_err(failed)?;
         // Some file systems have no permissions.
         let _ = file.set_permissions(self.path.metadata().map_err(failed)?.permissions());
-        let source = connect(&self.path, IfMissing::Fail).map_err(|error| store_error(&self.path, &error))?;
-        let name = partial.as_os_str().as_encoded_bytes();
-        source.execute("VACUUM INTO CAST(?1 AS TEXT)", [name]).map_err(|error| store_error(target, &error))?;
+        let filled = fill(partial)?;
         file.sync_all().map_err(failed)?;
         drop(file);
         // Unlike a rename, a link replaces no file. Not all file systems have links.
@@ -87,8 +97,13 @@ impl Files {
         if let Some(directory) = target.parent().filter(|_| cfg!(unix)) {
             File::open(directory).and_then(|directory| directory.sync_all()).map_err(failed)?;
         }
-        Ok(())
+        Ok(filled)
     }
+}
+
+/// Writes one snapshot of a database into an empty file.
+pub(crate) fn copy_database(source: &Connection, target: &Path) -> rusqlite::Result<()> {
+    source.execute("VACUUM INTO CAST(?1 AS TEXT)", [target.as_os_str().as_encoded_bytes()]).map(drop)
 }
 
 /// Returns the size of a database in bytes, unless a log or a journal may complete it.
@@ -98,7 +113,7 @@ pub(super) fn size_at_rest(path: &Path) -> Option<u64> {
     ["-wal", "-journal"].iter().all(|suffix| !with_suffix(&path, suffix).exists()).then_some(size)
 }
 
-pub(super) fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
+pub(crate) fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
     name.push(suffix);
     name.into()
@@ -116,7 +131,7 @@ fn file_id(_: &Metadata) -> FileId {
     (0, 0)
 }
 
-pub(super) fn file_error(path: &Path, error: &io::Error) -> StoreError {
+pub(crate) fn file_error(path: &Path, error: &io::Error) -> StoreError {
     let reason = format!("{}: {error}", path.display());
     match error.kind() {
         io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => StoreError::Full(reason),

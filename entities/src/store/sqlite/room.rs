@@ -13,6 +13,7 @@ use super::reserve::Reserve;
 use super::{column, store_error};
 use crate::TARGET;
 use crate::error::StoreError;
+use crate::store::{RecordWrite, Write};
 
 /// Size that the log can always reach, in bytes.
 const LOG_SIZE: u64 = 1 << 20;
@@ -28,7 +29,7 @@ const MARGIN_SIZE: u64 = 64 << 10;
 const MAX_SURPLUS_SIZE: u64 = 16 << 20;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Purpose {
+pub(crate) enum Purpose {
     /// States of entities, and records.
     Addition,
     /// Records without which others cannot be removed.
@@ -38,16 +39,27 @@ pub(super) enum Purpose {
 }
 
 impl Purpose {
-    pub(super) fn of(adds_data: bool) -> Self {
+    pub(crate) fn of_writes<'a>(writes: impl IntoIterator<Item = &'a Write>) -> Self {
+        let adds_data = writes.into_iter().any(|write| write.state.is_some());
         if adds_data { Self::Addition } else { Self::Upkeep }
+    }
+
+    pub(crate) fn of_records(writes: &[RecordWrite]) -> Self {
+        // A section of a queue acknowledges with a state alone.
+        let adding = || writes.iter().filter(|write| !write.records.is_empty());
+        match adding().next() {
+            None => Self::Upkeep,
+            Some(_) if adding().all(|write| write.is_replacement) => Self::Replacement,
+            Some(_) => Self::Addition,
+        }
     }
 }
 
 /// The pages of a database, in bytes.
 #[derive(Clone, Copy)]
-struct Pages {
+pub(crate) struct Pages {
     all: u64,
-    free: u64,
+    pub(crate) free: u64,
 }
 
 impl Pages {
@@ -65,7 +77,7 @@ enum Source {
 
 /// It must outlive the connections, because its drop takes the space of the log that the last one removes.
 #[derive(Debug)]
-pub(super) struct Room {
+pub(crate) struct Room {
     path: PathBuf,
     log: PathBuf,
     reserve: Reserve,
@@ -78,7 +90,7 @@ fn reserve_of(path: &Path) -> Result<Reserve, StoreError> {
 }
 
 /// Opens a store, with space from its reserve if the disk is full.
-pub(super) fn open<T>(path: &Path, attempt: impl Fn() -> Result<T, StoreError>) -> Result<T, StoreError> {
+pub(crate) fn open<T>(path: &Path, attempt: impl Fn() -> Result<T, StoreError>) -> Result<T, StoreError> {
     let opened = attempt();
     if is_full(&opened)
         && let Ok(reserve) = reserve_of(path)
@@ -106,14 +118,14 @@ fn is_full<T>(result: &Result<T, StoreError>) -> bool {
 }
 
 impl Room {
-    pub(super) fn new(path: &Path, connection: &Connection) -> Result<Self, StoreError> {
+    pub(crate) fn new(path: &Path, connection: &Connection) -> Result<Self, StoreError> {
         let page_size = number(connection, "PRAGMA page_size").map_err(|error| store_error(path, &error))?;
         let reserve = reserve_of(path)?;
         Ok(Self { path: path.to_owned(), log: with_suffix(&reserve.database, "-wal"), reserve, page_size })
     }
 
     /// Fills the reserve as far as the disk allows. A store without one can still be read.
-    pub(super) fn prepare(&self, connection: &Connection) -> Result<(), StoreError> {
+    pub(crate) fn prepare(&self, connection: &Connection) -> Result<(), StoreError> {
         if let Err(error) = self.refill(self.debt(self.pages(connection)?)) {
             tracing::warn!(target: TARGET, path = %self.reserve.path.display(), %error, "cannot reserve disk space");
         }
@@ -121,7 +133,7 @@ impl Room {
     }
 
     /// Runs a transaction that writes. On a full disk, `work` runs up to three times.
-    pub(super) fn write<T>(
+    pub(crate) fn write<T>(
         &self,
         connection: &mut Connection,
         purpose: Purpose,
@@ -141,7 +153,7 @@ impl Room {
     }
 
     /// Copies the log into the database, with space from the reserve if the disk is full.
-    pub(super) fn checkpoint(&self, connection: &Connection, mode: &str) -> Result<(), StoreError> {
+    pub(crate) fn checkpoint(&self, connection: &Connection, mode: &str) -> Result<(), StoreError> {
         let statement = format!("PRAGMA wal_checkpoint({mode})");
         let copy = || column::<i64>(connection, &statement).map_err(|error| store_error(&self.path, &error));
         let pages = self.pages(connection)?;
@@ -227,7 +239,7 @@ impl Room {
         LOG_SIZE.saturating_sub(file_size(&self.log))
     }
 
-    fn pages(&self, connection: &Connection) -> Result<Pages, StoreError> {
+    pub(crate) fn pages(&self, connection: &Connection) -> Result<Pages, StoreError> {
         let count = |query| number(connection, query).map_err(|error| store_error(&self.path, &error));
         let all = count("PRAGMA page_count")? * self.page_size;
         let free = count("PRAGMA freelist_count")? * self.page_size;

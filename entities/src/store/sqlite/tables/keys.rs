@@ -1,8 +1,9 @@
 //! Scans of the keys.
 
 use rusqlite::types::Type;
-use rusqlite::{Connection, Error, Result, Row, params};
+use rusqlite::{Error, Result, Row, params};
 
+use super::Tables;
 use crate::key::Key;
 use crate::store::KeyScan;
 
@@ -23,16 +24,19 @@ pub(super) fn key(row: &Row<'_>) -> Result<Key> {
     text.map(Key::from).map_err(|error| Error::FromSqlConversionFailure(0, Type::Blob, error.into()))
 }
 
-fn page(connection: &Connection, query: &str, kind: &str, scan: &KeyScan) -> Result<Vec<Key>> {
-    connection.prepare(query)?.query_map(params![kind, scan.start.as_bytes(), scan.end(), scan.limit], key)?.collect()
-}
+impl Tables<'_> {
+    pub(crate) fn scan_keys(self, scan: &KeyScan) -> Result<Vec<Key>> {
+        self.page(STORED, scan)
+    }
 
-pub(super) fn scan(connection: &Connection, kind: &str, scan: &KeyScan) -> Result<Vec<Key>> {
-    page(connection, STORED, kind, scan)
-}
+    pub(crate) fn remove_tombstones(self, scan: &KeyScan) -> Result<Option<Key>> {
+        let Some(last) = self.page(ALL, scan)?.pop() else { return Ok(None) };
+        self.connection.execute(REMOVE, params![self.kind, scan.start.as_bytes(), last.as_bytes()])?;
+        Ok(Some(last))
+    }
 
-pub(super) fn remove_tombstones(connection: &Connection, kind: &str, scan: &KeyScan) -> Result<Option<Key>> {
-    let Some(last) = page(connection, ALL, kind, scan)?.pop() else { return Ok(None) };
-    connection.execute(REMOVE, params![kind, scan.start.as_bytes(), last.as_bytes()])?;
-    Ok(Some(last))
+    fn page(self, query: &str, scan: &KeyScan) -> Result<Vec<Key>> {
+        let arguments = params![self.kind, scan.start.as_bytes(), scan.end(), scan.limit];
+        self.connection.prepare(query)?.query_map(arguments, key)?.collect()
+    }
 }
