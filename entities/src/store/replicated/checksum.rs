@@ -1,0 +1,64 @@
+//! The checksum of each row in the file of a voter. Without it, one flipped bit would let the voters diverge, because the
+//! stored rows decide on the result of each write.
+//!
+//! It is a generated column, so the statements of `SqliteStore` set it, although they do not name it.
+
+use rusqlite::functions::{Context, FunctionFlags};
+use rusqlite::types::ValueRef;
+use rusqlite::{Connection, Error, Params, Result};
+
+/// The value is part of the format of the file.
+fn checksum<'a>(values: impl Iterator<Item = ValueRef<'a>>) -> i64 {
+    let mut hasher = crc32fast::Hasher::new();
+    for value in values {
+        let (kind, number, bytes): (u8, u64, &[u8]) = match value {
+            ValueRef::Null => (0, 0, &[]),
+            ValueRef::Integer(number) => (1, number.cast_unsigned(), &[]),
+            ValueRef::Real(number) => (2, number.to_bits(), &[]),
+            ValueRef::Text(text) => (3, text.len() as u64, text),
+            ValueRef::Blob(blob) => (4, blob.len() as u64, blob),
+        };
+        hasher.update(&[kind]);
+        hasher.update(&number.to_le_bytes());
+        hasher.update(bytes);
+    }
+    hasher.finalize().into()
+}
+
+/// Adds the function `row_checksum(COLUMNS)`, and `verified(checksum, COLUMNS)`, which is true or fails.
+pub(super) fn add_functions(connection: &Connection) -> Result<()> {
+    fn of_arguments(context: &Context<'_>, first: usize) -> i64 {
+        checksum((first..context.len()).map(|index| context.get_raw(index)))
+    }
+    let flags = FunctionFlags::SQLITE_UTF8 | FunctionFlags::SQLITE_DETERMINISTIC | FunctionFlags::SQLITE_INNOCUOUS;
+    connection.create_scalar_function("row_checksum", -1, flags, |context| Ok(of_arguments(context, 0)))?;
+    connection.create_scalar_function("verified", -1, flags, |context| {
+        match context.get_raw(0) == ValueRef::Integer(of_arguments(context, 1)) {
+            true => Ok(true),
+            false => Err(Error::UserFunctionError("a row has a wrong checksum".into())),
+        }
+    })
+}
+
+/// A table with a column `checksum`.
+#[derive(Clone, Copy)]
+pub(super) struct Table {
+    pub(super) name: &'static str,
+    /// The other columns.
+    pub(super) columns: &'static str,
+}
+
+impl Table {
+    /// Verifies the rows that a condition selects with each of the parameters.
+    pub(super) fn verify<P: Params>(
+        self,
+        connection: &Connection,
+        condition: &str,
+        parameters: impl IntoIterator<Item = P>,
+    ) -> Result<()> {
+        let Self { name, columns } = self;
+        let query = format!("SELECT count(verified(checksum, {columns})) FROM main.{name} WHERE {condition}");
+        let mut statement = connection.prepare(&query)?;
+        parameters.into_iter().try_for_each(|parameters| statement.query_row(parameters, |_| Ok(())))
+    }
+}

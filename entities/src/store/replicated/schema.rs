@@ -1,0 +1,198 @@
+//! The tables in the file of a voter: the state, the log, and four single values. Each row has a checksum.
+//! The functions run in a transaction of the caller.
+
+use std::ops::Range;
+
+use distribute::message::Envelope;
+use distribute::{Bytes, Message};
+use rusqlite::{Connection, Error, OptionalExtension, Result, params};
+
+use super::checksum::Table;
+use super::format::{Applied, Entry, Identity, Position, Vote};
+use crate::store::sqlite::tables::{records, timers};
+use crate::store::sqlite::{FORMAT_TABLE, column};
+
+/// The first four tables must accept the statements of `SqliteStore`.
+const TABLES: &str = "
+    CREATE TABLE distribute_entities_rows (
+        kind TEXT NOT NULL, name TEXT NOT NULL, version INTEGER NOT NULL, value BLOB NOT NULL,
+        checksum INTEGER AS (row_checksum(kind, name, version, value)) STORED,
+        PRIMARY KEY (kind, name)
+    ) STRICT, WITHOUT ROWID;
+    CREATE TABLE distribute_entities_states (
+        kind TEXT NOT NULL, key BLOB NOT NULL, shard INTEGER NOT NULL, epoch INTEGER NOT NULL,
+        sequence INTEGER NOT NULL, state BLOB,
+        checksum INTEGER AS (row_checksum(kind, key, shard, epoch, sequence, state)) STORED,
+        PRIMARY KEY (kind, key)
+    ) STRICT;
+    CREATE TABLE distribute_entities_timers (
+        kind TEXT NOT NULL, key BLOB NOT NULL, shard INTEGER NOT NULL, due INTEGER NOT NULL,
+        checksum INTEGER AS (row_checksum(kind, key, shard, due)) STORED,
+        PRIMARY KEY (kind, key)
+    ) STRICT, WITHOUT ROWID;
+    CREATE INDEX distribute_entities_timers_by_time ON distribute_entities_timers (kind, due, key, shard);
+    CREATE TABLE distribute_entities_records (
+        kind TEXT NOT NULL, name TEXT NOT NULL, shard INTEGER NOT NULL, value BLOB NOT NULL,
+        checksum INTEGER AS (row_checksum(kind, name, shard, value)) STORED,
+        PRIMARY KEY (kind, name)
+    ) STRICT;
+    CREATE TABLE distribute_store_values (
+        name TEXT PRIMARY KEY, value BLOB NOT NULL, checksum INTEGER AS (row_checksum(name, value)) STORED
+    ) STRICT, WITHOUT ROWID;
+    CREATE TABLE distribute_store_log (
+        position INTEGER PRIMARY KEY, entry BLOB NOT NULL, checksum INTEGER AS (row_checksum(position, entry)) STORED
+    ) STRICT;
+    CREATE TABLE distribute_store_format (version INTEGER NOT NULL) STRICT;
+    INSERT INTO distribute_store_format VALUES (1);";
+
+pub(super) const ROWS: Table = Table { name: "distribute_entities_rows", columns: "kind, name, version, value" };
+pub(super) const STATES: Table =
+    Table { name: "distribute_entities_states", columns: "kind, key, shard, epoch, sequence, state" };
+pub(super) const TIMERS: Table = Table { name: "distribute_entities_timers", columns: "kind, key, shard, due" };
+pub(super) const RECORDS: Table = Table { name: "distribute_entities_records", columns: "kind, name, shard, value" };
+const VALUES: Table = Table { name: "distribute_store_values", columns: "name, value" };
+const LOG: Table = Table { name: "distribute_store_log", columns: "position, entry" };
+
+const STATE_TABLES: [Table; 4] = [ROWS, STATES, TIMERS, RECORDS];
+
+/// A row of `distribute_store_values`.
+pub(super) trait Value: Message {
+    const NAME: &'static str;
+}
+
+impl Value for Identity {
+    const NAME: &'static str = "identity";
+}
+
+impl Value for Vote {
+    const NAME: &'static str = "vote";
+}
+
+impl Value for Applied {
+    const NAME: &'static str = "applied";
+}
+
+/// The last entry that has left the log.
+impl Value for Position {
+    const NAME: &'static str = "purged";
+}
+
+pub(super) fn create(connection: &Connection) -> Result<()> {
+    connection.execute_batch(TABLES)
+}
+
+/// Converts the tables of a `SqliteStore`, which rejects the result.
+pub(super) fn from_plain(connection: &Connection) -> Result<()> {
+    connection.execute_batch(timers::TABLE)?;
+    connection.execute_batch(records::TABLE)?;
+    connection.execute_batch("DROP TABLE distribute_entities_format; DROP INDEX distribute_entities_timers_by_time")?;
+    // SQLite cannot add a stored column to a table.
+    for Table { name, .. } in STATE_TABLES {
+        connection.execute_batch(&format!("ALTER TABLE {name} RENAME TO plain_{name}"))?;
+    }
+    create(connection)?;
+    for Table { name, .. } in STATE_TABLES {
+        connection.execute_batch(&format!("INSERT INTO {name} SELECT * FROM plain_{name}; DROP TABLE plain_{name}"))?;
+    }
+    Ok(())
+}
+
+/// Converts the tables for a `SqliteStore`.
+pub(super) fn into_plain(connection: &Connection) -> Result<()> {
+    connection.execute_batch(
+        "DROP TABLE distribute_store_format; DROP TABLE distribute_store_values; DROP TABLE distribute_store_log",
+    )?;
+    for Table { name, .. } in STATE_TABLES {
+        connection.execute_batch(&format!("ALTER TABLE {name} DROP COLUMN checksum"))?;
+    }
+    connection.execute_batch(FORMAT_TABLE)
+}
+
+/// Reads the whole file, and fails if a page or an index is malformed.
+pub(super) fn verify_pages(connection: &Connection) -> Result<()> {
+    match column::<String>(connection, "PRAGMA main.integrity_check(1)")?.pop() {
+        Some(finding) if finding != "ok" => Err(damaged(finding)),
+        _ => Ok(()),
+    }
+}
+
+/// Like [`verify_pages`], and checks each checksum.
+pub(super) fn verify(connection: &Connection) -> Result<()> {
+    verify_pages(connection)?;
+    STATE_TABLES.iter().chain(&[VALUES, LOG]).try_for_each(|table| table.verify(connection, "true", [()]))
+}
+
+/// Replaces the state by that of the attached database `source`.
+pub(super) fn replace_state(connection: &Connection) -> Result<Applied> {
+    let copy = |Table { name, columns }| {
+        format!("REPLACE INTO main.{name} SELECT {columns} FROM source.{name} WHERE verified(checksum, {columns})")
+    };
+    for table in STATE_TABLES {
+        connection.execute(&format!("DELETE FROM main.{}", table.name), [])?;
+        connection.execute(&copy(table), [])?;
+    }
+    connection.execute(&format!("{} AND name = ?1", copy(VALUES)), [Applied::NAME])?;
+    Ok(get(connection)?.unwrap_or_default())
+}
+
+pub(super) fn get<V: Value>(connection: &Connection) -> Result<Option<V>> {
+    let query = "SELECT value, verified(checksum, name, value) FROM main.distribute_store_values WHERE name = ?1";
+    connection.query_row(query, [V::NAME], first_column).optional()
+}
+
+pub(super) fn set<V: Value>(connection: &Connection, value: &V) -> Result<()> {
+    let statement = "REPLACE INTO distribute_store_values VALUES (?1, ?2)";
+    connection.execute(statement, params![V::NAME, &encode(value)?[..]]).map(drop)
+}
+
+/// Returns the index and the stored size of each entry.
+pub(super) fn entry_sizes(connection: &Connection) -> Result<Vec<(u64, u32)>> {
+    let size = |row: &rusqlite::Row<'_>| Ok((row.get::<_, i64>(0)?.cast_unsigned(), row.get(1)?));
+    connection.prepare("SELECT position, length(entry) FROM distribute_store_log")?.query_map([], size)?.collect()
+}
+
+pub(super) fn entries(connection: &Connection, indexes: Range<u64>) -> Result<Vec<Entry>> {
+    let query = "
+        SELECT entry, verified(checksum, position, entry) FROM distribute_store_log
+        WHERE position >= ?1 AND position < ?2 ORDER BY position";
+    connection.prepare(query)?.query_map(bounds(indexes), first_column)?.collect()
+}
+
+pub(super) fn append(connection: &Connection, entries: &[Entry]) -> Result<()> {
+    let mut statement = connection.prepare("REPLACE INTO distribute_store_log VALUES (?1, ?2)")?;
+    for entry in entries {
+        statement.execute(params![entry.position.index.cast_signed(), &encode(entry)?[..]])?;
+    }
+    Ok(())
+}
+
+pub(super) fn remove_entries(connection: &Connection, indexes: Range<u64>) -> Result<()> {
+    let statement = "DELETE FROM distribute_store_log WHERE position >= ?1 AND position < ?2";
+    connection.execute(statement, bounds(indexes)).map(drop)
+}
+
+fn bounds(indexes: Range<u64>) -> [i64; 2] {
+    [indexes.start, indexes.end].map(|index| index.try_into().unwrap_or(i64::MAX))
+}
+
+/// Returns the kinds that have had hosts.
+pub(super) fn kinds(connection: &Connection) -> Result<Vec<String>> {
+    column(connection, "SELECT DISTINCT kind FROM distribute_entities_rows")
+}
+
+fn encode(value: &impl Message) -> Result<Bytes> {
+    Ok(Envelope::new(value).map_err(damaged)?.to_bytes())
+}
+
+fn first_column<M: Message>(row: &rusqlite::Row<'_>) -> Result<M> {
+    decode(row.get::<_, Vec<u8>>(0)?.into())
+}
+
+pub(super) fn decode<M: Message>(encoded: Bytes) -> Result<M> {
+    Envelope::from_bytes(encoded).and_then(|envelope| envelope.decode()).map_err(damaged)
+}
+
+/// Returns an error that becomes [`InvalidContent`](crate::StoreError::InvalidContent).
+fn damaged(cause: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> Error {
+    Error::UserFunctionError(cause.into())
+}
