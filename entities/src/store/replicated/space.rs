@@ -1,0 +1,31 @@
+//! The free space that each kind of write needs.
+//!
+//! A voter cannot reject an entry, so the leader rejects a write before it proposes it. It does so early enough that the
+//! entries under way, the log, and the writes that free space still fit.
+
+use serde::{Deserialize, Serialize};
+
+use crate::store::sqlite::room::Purpose;
+
+/// Space that a voter needs for new data, in bytes. Half of it suffices for a replacement: the largest entry takes 16 MiB
+/// in the log and in the state, and as much again in the write-ahead log of SQLite.
+pub(super) const MIN_FREE_SIZE: u64 = 128 << 20;
+
+/// The space into which the file of a voter can grow, in bytes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Space(u64);
+
+impl Space {
+    /// The free pages of the database count only up to the space on the disk, because the write-ahead log cannot use them.
+    pub(super) fn new(on_disk: u64, in_file: u64) -> Self {
+        Self(on_disk.saturating_add(in_file.min(on_disk)))
+    }
+
+    pub(super) fn allows(self, purpose: Purpose) -> bool {
+        match purpose {
+            Purpose::Addition => self.0 >= MIN_FREE_SIZE,
+            Purpose::Replacement => self.0 >= MIN_FREE_SIZE / 2,
+            Purpose::Upkeep => true,
+        }
+    }
+}
