@@ -1,0 +1,153 @@
+//! The calls between the handles and the voters of a store.
+
+use std::time::Duration;
+
+use distribute::rpc::RequestStream;
+use distribute::{Bytes, Group, Message, Method, NodeName};
+use serde::{Deserialize, Serialize};
+
+use super::format::{Entry, Members, Position, StoreId, Vote, VoterId};
+use super::operation::{Output, Query};
+use super::rules::Report;
+use super::space::Space;
+use crate::error::StoreError;
+
+/// The nodes whose handle has found a store. While one of them runs, no other store is created.
+pub(super) const HANDLES: Group<()> = Group::new("distribute.store.handles");
+
+pub(super) const STATUS: Method<(), Status> = Method::new("distribute.store.status");
+pub(super) const EXECUTE: Method<Request, Result<Response, Rejection>> = Method::new("distribute.store.execute");
+pub(super) const RAFT: Method<RaftRequest, Result<RaftResponse, Rejection>> = Method::new("distribute.store.raft");
+
+/// Streams the bytes of a snapshot. The response has the vote of the receiver, which has installed it unless that is higher.
+pub(super) const SNAPSHOT: Method<SnapshotRequest, Result<Vote, Rejection>, RequestStream<Bytes>> =
+    Method::new("distribute.store.snapshot");
+
+/// The state of a node with a file.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Message)]
+#[message(tag = "distribute.store.status")]
+pub(super) struct Status {
+    pub(super) report: Report,
+    /// The last error of the file, until it works again.
+    pub(super) failure: Option<StoreError>,
+    /// `None` while Raft does not run.
+    pub(super) voter: Option<VoterStatus>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct VoterStatus {
+    pub(super) leader: Option<Leader>,
+    pub(super) members: Members,
+    pub(super) applied: Option<Position>,
+    pub(super) is_adopted: bool,
+    pub(super) space: Space,
+    /// The duration of the last transaction with a sync.
+    pub(super) sync_time: Duration,
+    /// Whether the present transaction takes too long.
+    pub(super) is_stalled: bool,
+    /// The recipient and the cause of the last snapshot, if this node has failed to send it.
+    pub(super) snapshot_failure: Option<(VoterId, String)>,
+    /// Whether the node should lead: it does not stop, and its disk is neither stalled nor full.
+    pub(super) is_fit: bool,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Leader {
+    pub(super) term: u64,
+    pub(super) node: NodeName,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize, Message)]
+#[message(tag = "distribute.store.request")]
+pub(super) struct Request {
+    pub(super) store: StoreId,
+    pub(super) operation: Operation,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) enum Operation {
+    /// The envelope of an [`Update`](super::operation::Update).
+    Update(Bytes),
+    Query {
+        kind: String,
+        query: Query,
+    },
+    Summary,
+}
+
+#[derive(Debug, Serialize, Deserialize, Message)]
+#[message(tag = "distribute.store.response")]
+pub(super) enum Response {
+    Output(Output),
+    Summary(Summary),
+}
+
+/// The state of the whole store.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Summary {
+    pub(super) applied: Option<Position>,
+    pub(super) members: Members,
+    /// The kinds that have had hosts.
+    pub(super) kinds: Vec<String>,
+}
+
+/// The reason why a node has not completed a request. Only after `Failed` may it have had an effect.
+#[derive(Clone, Debug, Serialize, Deserialize, Message, thiserror::Error)]
+#[message(tag = "distribute.store.rejection")]
+pub(super) enum Rejection {
+    #[error("it runs no voter of this store with the expected id")]
+    NoVoter,
+    #[error("it does not lead a quorum")]
+    NoLeader,
+    #[error("its store has not adopted a list yet")]
+    NotAdopted,
+    #[error(transparent)]
+    Failed(StoreError),
+}
+
+/// The file for which a request of Raft is meant.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(super) struct Recipient {
+    pub(super) store: StoreId,
+    pub(super) voter: VoterId,
+}
+
+#[derive(Debug, Serialize, Deserialize, Message)]
+#[message(tag = "distribute.store.raft-request")]
+pub(super) struct RaftRequest {
+    pub(super) recipient: Recipient,
+    /// The vote of the sender.
+    pub(super) vote: Vote,
+    pub(super) call: RaftCall,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) enum RaftCall {
+    Append { previous: Option<Position>, entries: Vec<Entry>, committed: Option<Position> },
+    Vote { is_pre_vote: bool, last: Option<Position>, transfer_from: Option<Vote> },
+    Transfer { successor: VoterId, last: Option<Position> },
+}
+
+#[derive(Debug, Serialize, Deserialize, Message)]
+#[message(tag = "distribute.store.raft-response")]
+pub(super) struct RaftResponse {
+    pub(super) result: RaftResult,
+    /// The space of the recipient. A status would be too old for a fast disk.
+    pub(super) space: Space,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) enum RaftResult {
+    Appended(Option<Position>),
+    Conflict(Position),
+    HigherVote(Vote),
+    Voted { vote: Vote, is_granted: bool, last: Option<Position> },
+    Transferred,
+}
+
+#[derive(Debug, Serialize, Deserialize, Message)]
+#[message(tag = "distribute.store.snapshot-request")]
+pub(super) struct SnapshotRequest {
+    pub(super) recipient: Recipient,
+    pub(super) vote: Vote,
+}
