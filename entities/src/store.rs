@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `SqliteStore` | processes on one machine, or the node that serves a [`RemoteStore`] |
 //! | `PostgresStore` | clusters that must survive the loss of any machine |
+//! | `ReplicatedStore` | the same without a database server; it is experimental |
 //! | [`RemoteStore`] | one node serves its store to the others |
 //! | [`MemoryStore`] | tests, with injected faults |
 //!
@@ -45,6 +46,8 @@ mod postgres;
 mod records;
 mod remote;
 mod repeat;
+#[cfg(feature = "replicated")]
+mod replicated;
 mod scans;
 #[cfg(feature = "sqlite")]
 mod sqlite;
@@ -69,6 +72,8 @@ pub(crate) use self::records::try_records;
 pub use self::records::{Record, RecordRemoval, RecordScan, RecordWrite};
 pub use self::remote::RemoteStore;
 pub(crate) use self::repeat::{Cause, WriteFailure, repeat_write};
+#[cfg(feature = "replicated")]
+pub use self::replicated::{BackupInfo, ReplicatedStore};
 pub use self::scans::{KeyScan, TimedState, TimerChange, TimerScan};
 #[cfg(feature = "sqlite")]
 pub use self::sqlite::SqliteStore;

@@ -180,6 +180,9 @@ impl SqliteStore {
             if tables.iter().any(|table| table == "distribute_entities_format") {
                 check_format(&column(&transaction, "SELECT version FROM distribute_entities_format").map_err(failed)?)?;
                 break;
+            } else if tables.iter().any(|table| table == "distribute_store_format") {
+                let reason = format!("{}: file of a voter; convert it with `ReplicatedStore::backup`", path.display());
+                return Err(StoreError::InvalidContent(reason));
             } else if let Some(table) = tables.first() {
                 let reason = format!("{}: database of another program, with the table {table:?}", path.display());
                 return Err(StoreError::InvalidContent(reason));

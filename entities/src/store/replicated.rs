@@ -1,0 +1,240 @@
+//! A store on three or five nodes, with openraft and SQLite.
+//!
+//! | part | modules |
+//! |---|---|
+//! | values | `format` for files, `protocol` for calls, `operation` for both, and `raft` for openraft |
+//! | a file | `file` checks and creates it, `schema` and `checksum` are its tables, and `disk` runs its transactions |
+//! | a voter | `voter` joins `log`, `state`, `snapshot` and `network`; `upkeep` is its periodic work |
+//! | a node with a file | `server` has its methods, and `driver` its task, which follows the `rules` |
+//! | a handle | `client` calls the leader that `survey` has found |
+
+mod backup;
+mod checksum;
+mod client;
+mod disk;
+mod driver;
+mod file;
+mod findings;
+mod format;
+mod log;
+mod network;
+mod operation;
+mod protocol;
+mod raft;
+mod rules;
+mod schema;
+mod server;
+mod snapshot;
+mod space;
+mod start;
+mod state;
+mod survey;
+#[cfg(test)]
+mod tests;
+mod upkeep;
+mod voter;
+mod window;
+
+use std::fmt;
+use std::path::Path;
+use std::sync::Arc;
+
+use distribute::node::IntoNodeName;
+use distribute::{Bytes, Node};
+use tokio::task::spawn_blocking;
+
+pub use self::backup::BackupInfo;
+use self::client::{Client, unexpected};
+use self::operation::{Action, MAX_WRITE_SIZE, Output, Query};
+use self::rules::List;
+use self::start::Arguments;
+use super::sqlite::{absolute, stopped};
+use super::{
+    Change, CheckedWrite, KeyScan, Record, RecordRemoval, RecordScan, RecordWrite, Row, SaveOutcome, Store, TimedState,
+    TimerScan, Write, impl_store,
+};
+use crate::BoxFuture;
+use crate::error::StoreError;
+use crate::key::Key;
+
+/// A store that survives the loss of a machine, without a database server. Cheap to clone.
+///
+/// Requires the feature `replicated`. **It is experimental, and the format of its files may still change.** If you have a
+/// replicated PostgreSQL, keep it.
+///
+/// Three or five nodes, the *voters*, each keep the whole store in a file, and agree on each write with Raft. A write is
+/// confirmed when a majority of them, the *quorum*, has it on the disk. Each node of the cluster makes the same call:
+///
+/// ```no_run
+/// # async fn run(node: distribute::Node) -> Result<(), distribute::Error> {
+/// use distribute_entities::{Queues, ReplicatedStore};
+///
+/// const VOTERS: [&str; 3] = ["shop@a.example", "shop@b.example", "shop@c.example"];
+///
+/// let store = ReplicatedStore::open(&node, "/var/lib/shop/shop.db", VOTERS).await?;
+/// Queues::new(&node).host(store.clone()).await?;
+/// # Ok(()) }
+/// ```
+///
+/// Operations are linearizable. They wait through an election, and fail with [`StoreError::Unavailable`] after 10 s without
+/// a quorum. A write also fails with that error if its leader is lost, and may then still take effect.
+///
+/// A node votes until it drains, even if it drops the store. Its [`Node::health`] names each wait, and each voter that
+/// is missing, behind or full, usually after a few seconds. A node without a file reports only the wait of `open`.
+///
+/// # The list
+/// A cluster has one such store. Its *list* has the names of 1, 3 or 5 nodes. A node outside its list creates no file.
+///
+/// - **Creation.** A store is created when all listed nodes run with the same list, none has a store, and no other node
+///   uses one. If one of them has the file of a [`SqliteStore`](super::SqliteStore), the store gets its content.
+/// - **Change.** The leader adopts its own list when a quorum of the present voters and one of the listed nodes run with it,
+///   and each added node has caught up. Until then, a voter remains one even if it is missing from its own list.
+/// - **Replacement.** A voter that starts without its file receives a copy, and then votes again.
+///
+/// If the voters have lost their files, `open` cannot tell that from the first start. So use
+/// [`open_existing`](Self::open_existing) afterwards.
+///
+/// # Files
+/// All files of a voter start with its path, such as `shop.db`, `shop.db-wal` and `shop.db-snapshots`. They must not be on a
+/// network file system. **Never copy them, and never restore them from a disk image**: the voter would forget its votes, which
+/// can lose confirmed writes. Delete them instead, or use [`backup`](Self::backup).
+///
+/// Each row of the file has a checksum, which a voter verifies when it uses the row. Each start verifies the whole file,
+/// including its indexes. A voter whose file fails stops voting, and tries again with growing pauses.
+///
+/// # Limits
+/// - A disk needs three times the size of the state, for the transfer of a copy. Unless a quorum also has 128 MiB of free
+///   space, writes that add data fail with [`StoreError::Full`]. Leases, acknowledgements and deletions continue. Under a
+///   quota that the file system does not report as its size, a full voter stops instead.
+/// - One write has at most 16 MiB less 64 KiB.
+/// - An election needs a quorum whose disks sync within about 150 ms.
+/// - The voters need fast paths to each other, as within one region. Each node needs a path to each voter.
+/// - Every member of the cluster can read and change the store. Guests cannot.
+#[derive(Clone)]
+pub struct ReplicatedStore(Arc<Client>);
+
+impl ReplicatedStore {
+    /// Opens the store of the cluster, and creates it at the first start. Creates the file of a listed node if that is
+    /// missing, but not its directory.
+    ///
+    /// Waits without a time limit until the store responds. A node with the name of a voter also waits until it votes and has
+    /// caught up, so the next voter may stop afterwards.
+    ///
+    /// # Errors
+    /// The file is unchanged after each error.
+    /// - [`StoreError::InvalidLocation`] for an invalid list, a missing directory, or the file of another node. Also for the
+    ///   file of a `SqliteStore`, if this node is outside its list or a listed node already has a store.
+    /// - [`StoreError::InvalidContent`] or [`StoreError::NewerFormat`] for a file that is foreign, damaged or too new.
+    /// - [`StoreError::Unavailable`] if another voter or a `SqliteStore` has the file open.
+    /// - [`StoreError::Denied`] without the permission for the file, if the node stops, if it has opened the store with other
+    ///   arguments, or if its [`max_message_size`](distribute::Config::max_message_size) is below the default.
+    ///
+    /// # Cancel safety
+    /// If the future is dropped, the node continues to create or join the store. A call with the same arguments waits again.
+    pub async fn open(
+        node: &Node,
+        path: impl AsRef<Path>,
+        voters: impl IntoIterator<Item = impl IntoNodeName>,
+    ) -> Result<Self, StoreError> {
+        let arguments = arguments(path.as_ref(), voters)?;
+        Self::open_boxed(node, arguments).await
+    }
+
+    /// Like [`open`](Self::open), but never creates an empty store. If all volumes are missing, it waits.
+    ///
+    /// It still creates a missing file to replace a disk, and still creates a store from the file of a `SqliteStore`.
+    ///
+    /// # Errors
+    /// The errors of `open`.
+    pub async fn open_existing(
+        node: &Node,
+        path: impl AsRef<Path>,
+        voters: impl IntoIterator<Item = impl IntoNodeName>,
+    ) -> Result<Self, StoreError> {
+        let arguments = Arguments { may_create: false, ..arguments(path.as_ref(), voters)? };
+        Self::open_boxed(node, arguments).await
+    }
+
+    /// Copies the file of a running or stopped voter to a new file for [`SqliteStore`](super::SqliteStore). The copy gets its
+    /// name when it is complete and on the disk.
+    ///
+    /// It has each write in the log of that voter, including unconfirmed ones. A voter that is behind lacks confirmed writes.
+    /// Of the backups of a stopped quorum, the newest one has them all.
+    ///
+    /// To restore it, stop all nodes, delete the files of all present and former voters, and put the copy in the place of one
+    /// voter's file.
+    ///
+    /// # Errors
+    /// [`StoreError`] if the target exists or cannot be written, or if the file is damaged or has not received the state yet.
+    ///
+    /// # Cancel safety
+    /// If the future is dropped, the copy continues.
+    pub async fn backup(path: impl AsRef<Path>, target: impl AsRef<Path>) -> Result<BackupInfo, StoreError> {
+        let path = absolute(path)?;
+        let target = absolute(target)?;
+        spawn_blocking(move || backup::backup(&path, &target)).await.map_err(stopped)?
+    }
+
+    fn open_boxed(node: &Node, arguments: Arguments) -> BoxFuture<'_, Result<Self, StoreError>> {
+        Box::pin(async move { start::open(node, arguments).await.map(Self) })
+    }
+}
+
+fn arguments(path: &Path, voters: impl IntoIterator<Item = impl IntoNodeName>) -> Result<Arguments, StoreError> {
+    let invalid = |reason| StoreError::InvalidLocation(format!("list of voters: {reason}"));
+    let mut list = List::new();
+    for voter in voters {
+        let name = voter.into_node_name().map_err(|(text, error)| invalid(format!("{text:?}: {error}")))?;
+        if let Some(name) = list.replace(name) {
+            return Err(invalid(format!("{name} appears twice")));
+        }
+    }
+    if ![1, 3, 5].contains(&list.len()) {
+        return Err(invalid(format!("it needs 1, 3 or 5 names, but has {}", list.len())));
+    }
+    Ok(Arguments {
+        path: absolute(path)?,
+        list,
+        may_create: true,
+        as_store: |client| Arc::new(ReplicatedStore(client)),
+    })
+}
+
+impl fmt::Debug for ReplicatedStore {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ReplicatedStore").field("list", &self.0.survey.list).finish_non_exhaustive()
+    }
+}
+
+impl_store!(ReplicatedStore, BoxFuture; fn max_write_size(&self) -> usize {
+    MAX_WRITE_SIZE
+});
+
+/// Defines each method that `impl_store` expects as an update or a query, with the variant of its output.
+macro_rules! operations {
+    ($($name:ident($input:ty) -> $output:ty = $call:ident($operation:path) as $variant:ident;)*) => {
+        impl ReplicatedStore {$(
+            async fn $name(&self, kind: &str, input: &$input) -> Result<$output, StoreError> {
+                match self.0.$call(kind, $operation(input.to_owned())).await? {
+                    Output::$variant(output) => Ok(output),
+                    _ => Err(unexpected()),
+                }
+            }
+        )*}
+    };
+}
+
+operations! {
+    read_rows(str) -> Vec<Row> = query(Query::Rows) as Rows;
+    swap_rows([Change]) -> Vec<bool> = update(Action::Swap) as Passed;
+    load_states([Key]) -> Vec<Option<Bytes>> = query(Query::Load) as States;
+    save_states([Write]) -> Vec<bool> = update(Action::Save) as Passed;
+    replace_states([CheckedWrite]) -> Vec<SaveOutcome> = update(Action::SaveChecked) as Outcomes;
+    load_timed_states([Key]) -> Vec<TimedState> = query(Query::LoadTimed) as TimedStates;
+    read_timers(TimerScan) -> Vec<(u64, Key)> = query(Query::ScanTimers) as Timers;
+    read_keys(KeyScan) -> Vec<Key> = query(Query::ScanKeys) as Keys;
+    delete_tombstones(KeyScan) -> Option<Key> = update(Action::RemoveTombstones) as LastKey;
+    add_records([RecordWrite]) -> Vec<SaveOutcome> = update(Action::SaveWithRecords) as Outcomes;
+    read_records(RecordScan) -> Vec<Record> = query(Query::ScanRecords) as Records;
+    delete_records([RecordRemoval]) -> Vec<bool> = update(Action::RemoveRecords) as Passed;
+}

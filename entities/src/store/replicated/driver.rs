@@ -1,0 +1,271 @@
+//! The task of a node with a file. It takes the file into a store, keeps its voter running, and reports each fault.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+
+use distribute::__companion::{Duty, Stall, report_stall};
+use distribute::NodeName;
+use tokio::task::spawn_blocking;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::file::VoterFile;
+use super::findings::{self, SUBJECT};
+use super::format::{Position, StoreId, VoterId};
+use super::protocol::HANDLES;
+use super::rules::{Content, Obstacle, check_creation};
+use super::server::Server;
+use super::survey::{MIN_INTERVAL, Statuses};
+use super::voter::Voter;
+use crate::TARGET;
+use crate::error::StoreError;
+use crate::store::sqlite::stopped;
+
+/// Time between two rounds.
+const INTERVAL: Duration = Duration::from_millis(200);
+
+/// Number of rounds for which a fault must last until the health has it, and by which a voter must lag to be behind.
+const PATIENT_ROUNDS: usize = 10;
+
+/// Longest time between two attempts to use a file that has failed.
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(10);
+
+pub(super) struct Driver {
+    server: Arc<Server>,
+    name: NodeName,
+    file: Arc<VoterFile>,
+    /// Lets a stopping node wait until it no longer leads.
+    hand_over: Option<Duty>,
+    /// The newest applied entry of all voters in each of the last rounds.
+    progress: VecDeque<Option<Position>>,
+    retry: Retry,
+    /// The number of successive rounds with a fault.
+    troubled_rounds: usize,
+    stalls: BTreeMap<String, Stall>,
+}
+
+/// The next attempt to use the file.
+struct Retry {
+    time: Instant,
+    delay: Duration,
+}
+
+impl Driver {
+    pub(super) fn new(server: Arc<Server>, name: NodeName, file: VoterFile, hand_over: Duty) -> Self {
+        Self {
+            server,
+            name,
+            file: Arc::new(file),
+            hand_over: Some(hand_over),
+            progress: VecDeque::new(),
+            retry: Retry { time: Instant::now(), delay: INTERVAL },
+            troubled_rounds: 0,
+            stalls: BTreeMap::new(),
+        }
+    }
+
+    /// Runs until `end`, or until the file turns out to be misplaced. The file is closed afterwards.
+    pub(super) async fn run(mut self, end: impl Future<Output = ()>) -> Result<(), StoreError> {
+        let mut end = std::pin::pin!(end);
+        loop {
+            self.round().await?;
+            tokio::select! {
+                biased;
+                () = &mut end => break,
+                () = self.next_round() => {}
+            }
+        }
+        self.stop_voter().await;
+        Ok(())
+    }
+
+    async fn next_round(&self) {
+        let is_stopping = self.server.state().is_stopping;
+        let Some(hand_over) = &self.hand_over else { return sleep(INTERVAL).await };
+        if is_stopping {
+            return sleep(MIN_INTERVAL).await;
+        }
+        tokio::select! {
+            biased;
+            _ = hand_over.due() => self.server.state().is_stopping = true,
+            () = self.server.invited.notified() => {}
+            () = sleep(INTERVAL) => {}
+        }
+    }
+
+    async fn round(&mut self) -> Result<(), StoreError> {
+        self.server.client.refresh();
+        if let Some(error) = self.server.voter().and_then(|voter| voter.failure()) {
+            self.on_failure(error);
+            self.stop_voter().await;
+        }
+        let obstacle = self.obstacle(&self.statuses())?;
+        if self.server.voter().is_none()
+            && Instant::now() >= self.retry.time
+            && let Err(error) = self.start_voter(obstacle.is_none()).await
+        {
+            self.on_failure(error);
+        }
+        let statuses = self.statuses();
+        let mut is_handing_over = false;
+        if let Some(voter) = self.server.voter() {
+            // A voter that waits for its disk or for a quorum must not delay the reports.
+            is_handing_over = timeout(INTERVAL, self.maintain(&voter, &statuses)).await.unwrap_or(true);
+        }
+        if self.server.state().is_stopping && !is_handing_over {
+            self.hand_over = None;
+        }
+        let findings = self.findings(obstacle.as_ref(), &statuses);
+        self.report(findings);
+        Ok(())
+    }
+
+    fn statuses(&self) -> Statuses {
+        let mut statuses = self.server.client.survey.statuses.borrow().clone();
+        statuses.0.insert(self.name.clone(), Ok(self.server.status()));
+        statuses
+    }
+
+    /// Returns the reason why a file without a store founds none. Fails if a store would overwrite its content.
+    fn obstacle(&self, statuses: &Statuses) -> Result<Option<Obstacle>, StoreError> {
+        let content = self.server.state().content;
+        if content.store().is_some() {
+            return Ok(None);
+        }
+        let Some(node) = self.server.client.node.upgrade().filter(|node| node.is_ready()) else {
+            return Ok(Some(Obstacle::NotReady));
+        };
+        let handles = node.groups().entries(HANDLES);
+        let handle = handles.first().map(|handle| handle.mailbox.node().name());
+        let misplaced = |cause: String| {
+            let path = self.file.path.display();
+            StoreError::InvalidLocation(format!("{path} is the file of a `SqliteStore`, but {cause}"))
+        };
+        match (check_creation(&self.name, &statuses.reports(), handle), content) {
+            (Err(Obstacle::Store(other)), Content::Plain) => Err(misplaced(format!(
+                "{other} already has a store; remove this file, or delete those of all other voters to restore it"
+            ))),
+            (Err(Obstacle::Unlisted), Content::Plain) => {
+                Err(misplaced("this node is not in the list; move the file to a listed node, or remove it".to_owned()))
+            }
+            (result, _) => Ok(result.err()),
+        }
+    }
+
+    /// Starts Raft if the file has a store, or gets one now.
+    async fn start_voter(&self, may_found: bool) -> Result<(), StoreError> {
+        let (content, invitation, has_failed) = {
+            let state = self.server.state();
+            (state.content, state.invitation, state.failure.is_some())
+        };
+        let file = self.file.clone();
+        let content = match (content, invitation) {
+            (Content::Joined(..), _) if has_failed => blocking(move || file.verify(content).map(|()| content)).await?,
+            (Content::Joined(..), _) => content,
+            (Content::Blank(voter), Some(store)) => blocking(move || file.join(voter, store)).await?,
+            _ if may_found => {
+                let founded = blocking(move || file.found(content)).await?;
+                let path = self.file.path.display();
+                match content {
+                    Content::Plain => tracing::info!(target: TARGET, %path, "created a replicated store from a file"),
+                    _ => tracing::warn!(target: TARGET, %path, "created an empty replicated store"),
+                }
+                founded
+            }
+            _ => return Ok(()),
+        };
+        let Content::Joined(id, store) = content else { unreachable!("each branch has a store") };
+        self.server.state().content = content;
+        self.server.client.select(store);
+        let voter = Voter::start(self.server.client.node.clone(), &self.file.path, id, store).await?;
+        let mut state = self.server.state();
+        state.voter = Some(Arc::new(voter));
+        state.failure = None;
+        Ok(())
+    }
+
+    async fn stop_voter(&self) {
+        let voter = self.server.state().voter.take();
+        if let Some(voter) = voter {
+            voter.stop().await;
+        }
+    }
+
+    fn on_failure(&mut self, error: StoreError) {
+        let now = Instant::now();
+        let has_worked = now > self.retry.time + MAX_RETRY_DELAY && self.server.voter().is_some();
+        let delay = if has_worked { INTERVAL } else { (2 * self.retry.delay).min(MAX_RETRY_DELAY) };
+        self.retry = Retry { time: now + delay, delay };
+        tracing::error!(target: TARGET, %error, ?delay, "voter cannot use its file");
+        self.server.state().failure = Some(error);
+    }
+
+    /// Returns whether the voter is transferring its leadership.
+    async fn maintain(&self, voter: &Voter, statuses: &Statuses) -> bool {
+        voter.disk.check();
+        voter.purge_log().await;
+        if !voter.raft.is_leader() {
+            return false;
+        }
+        let caught_up = self.caught_up(voter);
+        let is_fit = self.server.status().voter.is_some_and(|own| own.is_fit);
+        if !is_fit && voter.hand_over(statuses, &caught_up).await {
+            return true;
+        }
+        voter.follow_rules(&self.server.client.survey.list, statuses, &caught_up).await;
+        false
+    }
+
+    /// Returns the members that have the entries of the last round. Under load, none ever has the newest ones.
+    fn caught_up(&self, leader: &Voter) -> BTreeSet<VoterId> {
+        let Some(Some(recent)) = self.progress.back() else { return BTreeSet::new() };
+        leader.progress().into_iter().filter(|(_, last)| *last >= Some(recent.index)).map(|(id, _)| id).collect()
+    }
+
+    /// Returns the findings that the health should have now.
+    fn findings(&mut self, obstacle: Option<&Obstacle>, statuses: &Statuses) -> Vec<String> {
+        let own = self.server.status();
+        let store = own.report.content.store();
+        let mut faults = match (&own.failure, store) {
+            (Some(error), _) => vec![findings::of_failure("this node", error)],
+            (None, None) => Vec::from_iter(obstacle.map(|obstacle| findings::of_creation(obstacle, statuses))),
+            (None, Some(store)) => findings::of_members(store, statuses, self.record_progress(store, statuses)),
+        };
+        let mut changes = store.map_or_else(Vec::new, |store| findings::of_list(store, &own.report.list, statuses));
+        // An operator stops the removed voters when the health is clean, so each change but the first must show at once.
+        if statuses.adopted_store().is_none() {
+            faults.append(&mut changes);
+        }
+        self.troubled_rounds = if faults.is_empty() { 0 } else { self.troubled_rounds + 1 };
+        if self.troubled_rounds < PATIENT_ROUNDS {
+            faults.clear();
+        }
+        [faults, changes].concat()
+    }
+
+    /// Returns the entry that each voter should have applied by now.
+    fn record_progress(&mut self, store: StoreId, statuses: &Statuses) -> Option<Position> {
+        self.progress.push_back(statuses.foremost(store).and_then(|voter| voter.applied));
+        if self.progress.len() > PATIENT_ROUNDS {
+            self.progress.pop_front();
+        }
+        self.progress[0]
+    }
+
+    fn report(&mut self, findings: Vec<String>) {
+        self.stalls.retain(|reason, _| findings.contains(reason));
+        let Some(node) = self.server.client.node.upgrade() else { return };
+        for reason in findings {
+            self.stalls.entry(reason).or_insert_with_key(|reason| {
+                tracing::warn!(target: TARGET, reason, "replicated store is waiting");
+                report_stall(&node, SUBJECT, reason)
+            });
+        }
+    }
+}
+
+async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, StoreError> + Send + 'static,
+) -> Result<T, StoreError> {
+    spawn_blocking(work).await.map_err(stopped)?
+}
