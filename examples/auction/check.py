@@ -3,10 +3,11 @@
 
     examples/auction/check.py PROGRAM load                restarts and kills hosts while bids arrive
     examples/auction/check.py PROGRAM browser [PICTURE]   bids in headless Chromium; exits with 77 without `chromedriver`
+    examples/auction/check.py PROGRAM voters              freezes, kills and wipes each process of `replicated-auction`
 """
 
-import concurrent.futures, contextlib, http.client, itertools, json, pathlib, random, signal, sys, tempfile, threading
-import time, uuid
+import concurrent.futures, contextlib, http.client, itertools, json, pathlib, random, shutil, signal, socket, sys, tempfile
+import threading, time, uuid
 
 sys.dont_write_bytecode = True
 sys.path.append(str(pathlib.Path(__file__).resolve().parent.parent / "common"))
@@ -22,6 +23,16 @@ class Host:
         self.name, _, self.url = self.process.stdout.readline().split()
 
 
+class Voter:
+    def __init__(self, site, name, *options):
+        self.name = name
+        self.process = start(*site, "--name", name, *options)
+
+    def await_start(self):
+        self.url = self.process.stdout.readline().split()[2]
+        return self
+
+
 class Load:
     """Opens short auctions, and bids on each one and watches it until it closes."""
 
@@ -31,6 +42,9 @@ class Load:
         self.seen = []
         self.last_status = {}
         self.is_ending = threading.Event()
+        cleanup.callback(self.is_ending.set)
+        threads = concurrent.futures.ThreadPoolExecutor(12)
+        self.runs = [threads.submit(self.run_auctions) for _ in range(12)]
 
     def url(self, auction):
         return f"{random.choice(self.hosts).url}/auctions/{auction}"
@@ -73,6 +87,22 @@ class Load:
         wanted = len(self.acknowledged) + 100
         until("bids are acknowledged", lambda: len(self.acknowledged) >= wanted)
 
+    def finish(self):
+        """Checks that each acknowledged or seen bid is stored once."""
+        self.progress()
+        self.is_ending.set()
+        for run in self.runs:
+            run.result(TIMEOUT)
+
+        listed = lambda: request("GET", f"{self.hosts[0].url}/auctions")
+        until("all auctions close", lambda: all(status["phase"] == "closed" for status in listed().values()))
+        assert self.last_status.items() <= listed().items()
+        stored = {auction: request("GET", f"{self.url(auction)}/bids") for auction in self.last_status}
+        for auction, bid in self.acknowledged + self.seen:
+            assert stored[auction].count(bid) == 1, f"{bid} is not stored once"
+        assert self.seen
+        print(f"{len(stored)} auctions have closed, with all {len(self.acknowledged)} acknowledged and {len(self.seen)} seen bids")
+
 
 def check_load(site):
     hosts = []
@@ -80,9 +110,6 @@ def check_load(site):
         hosts.append(Host(site, hosts))
     assert rejects_foreign_host(f"{hosts[0].url}/auctions") and rejects_foreign_host(f"{hosts[0].url}/list")
     load = Load(hosts)
-    cleanup.callback(load.is_ending.set)
-    threads = concurrent.futures.ThreadPoolExecutor(12)
-    runs = [threads.submit(load.run_auctions) for _ in range(12)]
     for at, stop in zip(itertools.cycle(range(3)), [signal.SIGTERM] * 3 + [signal.SIGKILL] * 2):
         send_half_a_request(hosts[at].url)
         load.progress()
@@ -90,19 +117,48 @@ def check_load(site):
         assert hosts[at].process.wait(GRACE_PERIOD) == (0 if stop == signal.SIGTERM else -stop)
         hosts[at] = Host(site, hosts[:at] + hosts[at + 1:])
         print(f"replaced a host after {stop.name}", flush=True)
-    load.progress()
-    load.is_ending.set()
-    for run in runs:
-        run.result(TIMEOUT)
+    load.finish()
 
-    listed = lambda: request("GET", f"{hosts[0].url}/auctions")
-    until("all auctions close", lambda: all(status["phase"] == "closed" for status in listed().values()))
-    assert load.last_status.items() <= listed().items()
-    stored = {auction: request("GET", f"{load.url(auction)}/bids") for auction in load.last_status}
-    for auction, bid in load.acknowledged + load.seen:
-        assert stored[auction].count(bid) == 1, f"{bid} is not stored once"
-    assert load.seen
-    print(f"{len(stored)} auctions have closed, with all {len(load.acknowledged)} acknowledged and {len(load.seen)} seen bids")
+
+def free_port():
+    with socket.socket(type=socket.SOCK_DGRAM) as probe:
+        probe.bind(("127.0.0.1", 0))
+        return probe.getsockname()[1]
+
+
+def check_voters(site):
+    """Each fault reaches the leader, because that keeps leading until it is its turn."""
+    names = [f"{local}@127.0.0.1:{free_port()}" for local in "abc"]
+    site = [*site, "--voters", ",".join(names)]
+    starting = [Voter(site, name, "--first-start") for name in names]
+    voters = [voter.await_start() for voter in starting]
+    load = Load(voters)
+    for voter in voters:
+        load.progress()
+        voter.process.send_signal(signal.SIGSTOP)
+        time.sleep(8)  # longer than a lease
+        voter.process.send_signal(signal.SIGCONT)
+        print(f"froze {voter.name}", flush=True)
+    for at, name in enumerate(names):
+        load.progress()
+        voters[at].process.kill()
+        voters[at].process.wait()
+        shutil.rmtree(pathlib.Path(site[site.index("--data") + 1], name.split("@")[0]))
+        load.progress()
+        voters[at] = Voter(site, name).await_start()
+        print(f"killed {name}, deleted its files, and restarted it", flush=True)
+    load.finish()
+
+    listed = request("GET", f"{voters[0].url}/auctions")
+    for voter in voters:
+        voter.process.kill()
+        voter.process.wait()
+    launcher = start(*site)
+    urls = [launcher.stdout.readline().split()[2] for _ in names]
+    assert request("GET", f"{urls[0]}/auctions") == listed
+    launcher.terminate()
+    assert launcher.wait(GRACE_PERIOD) == 0
+    print("all auctions have survived the loss of all processes")
 
 
 def check_browser(site, picture=None):
@@ -136,7 +192,7 @@ def check_browser(site, picture=None):
 
 
 def main():
-    checks = {"load": check_load, "browser": check_browser}
+    checks = {"load": check_load, "browser": check_browser, "voters": check_voters}
     if len(sys.argv) < 3 or sys.argv[2] not in checks:
         sys.exit(__doc__)
     with tempfile.TemporaryDirectory() as data, cleanup:

@@ -10,7 +10,8 @@ use axum::response::{Html, IntoResponse};
 use axum::routing::{get, post, put};
 use axum::{BoxError, Json, Router, middleware};
 use distribute::{Message, Node};
-use distribute_entities::{Entities, SqliteStore, store};
+use distribute_entities::Entities;
+use distribute_entities::store::{self, Store};
 use distribute_http::{Bridge, Empty, Failure, events, javascript, localhost};
 use futures_util::{StreamExt, TryStreamExt};
 use uuid::Uuid;
@@ -23,7 +24,7 @@ const TIMEOUT: Duration = Duration::from_secs(15);
 /// Maximum size of a request, in bytes.
 const MAX_BODY_SIZE: usize = 2048;
 
-pub(crate) fn router(node: &Node, store: SqliteStore) -> Router {
+pub(crate) fn router(node: &Node, store: impl Store) -> Router {
     // Each handler copies these references, instead of getting a clone.
     let (auctions, store) = &*Box::leak(Box::new((Entities::<Auction>::new(node), store)));
     let open = async move |id: Uuid, offer| Ok(auctions.get(id).open(offer).timeout(TIMEOUT).await?);
@@ -56,7 +57,7 @@ pub(crate) fn router(node: &Node, store: SqliteStore) -> Router {
         .merge(bridge.router())
 }
 
-async fn list(auctions: &Entities<Auction>, store: &SqliteStore) -> Result<BTreeMap<String, Status>, Failure> {
+async fn list(auctions: &Entities<Auction>, store: &impl Store) -> Result<BTreeMap<String, Status>, Failure> {
     let statuses = store::keys(store, Auction::TAG, "").map(|key| async {
         let key = key?;
         let status = auctions.get(&key).status().timeout(TIMEOUT).await?;
