@@ -135,7 +135,7 @@ jobs:
       - run: .ci/platforms --package distribute-cli
       - run: .ci/platforms --package distribute --no-default-features --features ring,sim
       - run: .ci/platforms --package distribute-examples
-      - run: .ci/platforms --package distribute-entities --features guests,metrics,postgres
+      - run: .ci/platforms --package distribute-entities --features guests,metrics,postgres,replicated
 
   deny:
     runs-on: ubuntu-24.04

@@ -113,3 +113,22 @@ columns! {
     operator_revokes_another_device: Apart, revocation();
     operator_mistypes_the_store: Apart, mistyped_store();
 }
+
+/// The events that reach a replicated store. Its own tests have full disks and restored backups.
+#[cfg(feature = "replicated")]
+mod with_voters {
+    use super::*;
+
+    columns! {
+        deployment_of_one_server_after_the_other: Voters, rolling_restart();
+        deployment_of_all_nodes_together: Voters, restart_together();
+        deployment_of_one_more_server: Voters, one_more_server();
+        power_cut_then_seed_others: Voters, power_cut([Step::Store, Step::Seed, Step::Others], secs(120));
+        power_cut_then_others_seed: Voters, power_cut([Step::Store, Step::Others, Step::Seed], secs(10));
+        power_cut_with_a_late_network: Voters, late_network();
+        pair_is_cut_both_ways: Voters, pair_is_cut(true);
+        pair_is_cut_one_way: Voters, pair_is_cut(false);
+        neighbour_key_is_busy: Voters, busy_key();
+        operator_removes_a_server: Voters, server_is_drained();
+    }
+}

@@ -54,3 +54,17 @@ async fn remote_store_conforms() {
     let [store, other] = nodes.each_ref().map(|node| RemoteStore::new(node, cluster.seed.name()));
     conforms(store, other).await;
 }
+
+#[cfg(feature = "replicated")]
+#[tokio::test(start_paused = true)]
+async fn replicated_store_conforms() {
+    let cluster = Cluster::new().await;
+    let directory = tempfile::tempdir().unwrap();
+    let nodes = [cluster.node(1).await, cluster.node(2).await, cluster.node(3).await];
+    let voters = nodes.each_ref().map(distribute::Node::name);
+    let open = |node: usize| {
+        distribute_entities::ReplicatedStore::open(&nodes[node], directory.path().join(node.to_string()), voters)
+    };
+    let (store, other, _) = tokio::try_join!(open(0), open(1), open(2)).unwrap();
+    conforms(store, other).await;
+}

@@ -8,9 +8,8 @@ use distribute::guest::{GATE, Gate, Revocations};
 use distribute::node::{SessionChange, SessionEvent};
 use distribute::rpc::StreamSender;
 use distribute::{Error, Group, Message, Method, Node, Restart};
-use distribute_entities::{
-    Entities, EntityContext, Job, LocalOutbox, MemoryStore, Queue, Queues, RemoteStore, WatchEvent, entity,
-};
+use distribute_entities::store::Store;
+use distribute_entities::{Entities, EntityContext, Job, LocalOutbox, MemoryStore, Queue, Queues, WatchEvent, entity};
 use distribute_feeds::{Change, Feed};
 use kit::{millis, secs};
 use serde::{Deserialize, Serialize};
@@ -163,7 +162,7 @@ pub(super) async fn server(gate: Gate, ledger: Ledger) -> Result<(), Error> {
 }
 
 /// Hosts entities and queues. `epoch` is the time at which the clock of timers shows 1970.
-pub(super) async fn host(node: Node, ledger: Ledger, store: RemoteStore, epoch: Instant) -> Result<(), Error> {
+pub(super) async fn host(node: Node, ledger: Ledger, store: impl Store + Clone, epoch: Instant) -> Result<(), Error> {
     node.ready().await?;
     let clock = move || SystemTime::UNIX_EPOCH + epoch.elapsed();
     Entities::<Account>::new(&node).host(store.clone()).shared(ledger).clock(clock).wait_for_store().await?;

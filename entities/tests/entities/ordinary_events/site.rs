@@ -28,9 +28,18 @@ pub(super) const DEVICE: u8 = 110;
 pub(super) enum Layout {
     /// Three servers, a node for the store, and a worker.
     Apart,
+    /// Like `Apart`, but the servers are the voters of a replicated store, and the node for the store is idle.
+    #[cfg(feature = "replicated")]
+    Voters,
     OneNode,
     /// One node with the smallest `memory_budget`, and with the [idle consumers](Site::idle_consumers).
     SmallMemory,
+}
+
+impl Layout {
+    fn is_one_node(self) -> bool {
+        matches!(self, Self::OneNode | Self::SmallMemory)
+    }
 }
 
 /// Resources of an idle site, by name.
@@ -69,6 +78,8 @@ pub(super) struct Site {
     /// The name under which a starting server expects the store.
     pub(super) store_name: NodeName,
     pub(super) processes: BTreeMap<u8, Process>,
+    #[cfg(feature = "replicated")]
+    disks: tempfile::TempDir,
     layout: Layout,
     guest_cookie: Cookie,
     epoch: Instant,
@@ -78,13 +89,15 @@ impl Site {
     pub(super) async fn start(seed: u64, layout: Layout) -> Self {
         let world = World::with_fallback(seed);
         world.network.set_conditions(Conditions::default().latency(millis(1)));
-        let store_host = if layout == Layout::Apart { STORE } else { SEED };
+        let store_host = if layout.is_one_node() { SEED } else { STORE };
         let mut site = Self {
             world,
             ledger: Ledger::default(),
             store: MemoryStore::new(),
             store_name: format!("server@{}", ip(store_host)).parse().unwrap(),
             processes: BTreeMap::new(),
+            #[cfg(feature = "replicated")]
+            disks: tempfile::tempdir().unwrap(),
             layout,
             guest_cookie: Cookie::generate(),
             epoch: Instant::now(),
@@ -124,10 +137,7 @@ impl Site {
 
     /// Returns the hosts of the data centre.
     pub(super) fn centre(&self) -> Vec<u8> {
-        match self.layout {
-            Layout::OneNode | Layout::SmallMemory => vec![SEED],
-            Layout::Apart => [&SERVERS[..], &[STORE, WORKER]].concat(),
-        }
+        if self.layout.is_one_node() { vec![SEED] } else { [&SERVERS[..], &[STORE, WORKER]].concat() }
     }
 
     pub(super) fn node(&self, host: u8) -> &Node {
@@ -156,21 +166,38 @@ impl Site {
         let node = builder.start().await.unwrap();
         let ledger = || self.ledger.clone();
         let mut process = Process::new(node.clone());
-        if host == STORE || self.layout != Layout::Apart {
+        if host == STORE || self.layout.is_one_node() {
             RemoteStore::serve(&node, self.store.clone()).await.unwrap();
         }
-        if host == WORKER || self.layout != Layout::Apart {
+        if host == WORKER || self.layout.is_one_node() {
             process.tasks.spawn(application::worker(node.clone(), ledger()));
         }
         if host <= SPARE {
             let gate = node.gate(format!("gate@{}:4371", ip(host)), self.guest_cookie.clone()).start().await.unwrap();
-            let store = RemoteStore::new(&node, &self.store_name);
             process.tasks.spawn(application::server(gate.clone(), ledger()));
-            process.tasks.spawn(application::host(node.clone(), ledger(), store, self.epoch));
+            self.start_hosts(&mut process);
             process.sources.spawn(application::announcer(node, ledger()));
             process.gate = Some(gate);
         }
         process
+    }
+
+    fn start_hosts(&self, process: &mut Process) {
+        let node = process.node.clone();
+        let ledger = self.ledger.clone();
+        let epoch = self.epoch;
+        #[cfg(feature = "replicated")]
+        if self.layout == Layout::Voters {
+            let path = self.disks.path().join(node.name().host());
+            process.tasks.spawn(async move {
+                let voters = SERVERS.map(|host| format!("server@{}", ip(host)));
+                let store = distribute_entities::ReplicatedStore::open(&node, path, voters).await?;
+                application::host(node, ledger, store, epoch).await
+            });
+            return;
+        }
+        let store = RemoteStore::new(&node, &self.store_name);
+        process.tasks.spawn(application::host(node, ledger, store, epoch));
     }
 
     pub(super) async fn guest(&self, host: u8) -> Node {

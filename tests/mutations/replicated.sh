@@ -1,0 +1,22 @@
+# The rules that keep the writes of a replicated store. `run` describes the format.
+package=entities
+programs=replicated
+options=(replicated)
+targets=(--test replicated)
+evidence='test result: FAILED'
+seeds=2
+
+filters=faults::power_cut
+replace store/replicated/log.rs 'Durability::Synced, append' 'if crate::lacks("sync") { Durability::Repeatable } else { Durability::Synced }, append'
+noticed sync "$filters"
+
+filters=random::
+replace store/replicated/voter.rs 'self.raft.ensure_linearizable(ReadPolicy::ReadIndex).await.map_err(|_| Rejection::NoLeader)?;' \
+    'if !crate::lacks("read-index") { self.raft.ensure_linearizable(ReadPolicy::ReadIndex).await.map_err(|_| Rejection::NoLeader)?; }'
+noticed read-index "$filters"
+disable single-write store/replicated/client.rs '!is_read' false
+
+filters=tasks::wiped_voter
+replace store/replicated/file.rs 'let voter = random()?' \
+    'let voter = if crate::lacks("random-id") { crate::Key::from(self.node.as_str()).shard().into() } else { random()? }'
+noticed random-id "$filters"

@@ -1,0 +1,109 @@
+//! Files that `open` and `backup` must reject, and leave unchanged.
+
+use std::fs;
+use std::path::Path;
+
+use distribute_entities::{ReplicatedStore, SqliteStore, StoreError};
+
+use crate::site::{Mode, Site, VOTERS, claim_shards, connect, get, names, put, save};
+
+/// Returns a site whose only voter has stopped.
+async fn stopped_voter() -> Site {
+    let mut site = Site::empty().await;
+    site.start_all(&[1], &[1], Mode::Open).await;
+    put(&site.store(1), "a", "first").await;
+    claim_shards(&site.store(1)).await;
+    save(&site.store(1), "large", 7, 100_000).await.unwrap();
+    site.stop(&[1]).await;
+    site
+}
+
+async fn rejection(site: &Site, host: u8, path: &Path) -> StoreError {
+    let before = fs::read(path).ok();
+    let node = site.start_node(host).await;
+    let error = ReplicatedStore::open(&node, path, names(&[host])).await.unwrap_err();
+    node.shutdown().await;
+    assert!(fs::read(path).ok() == before, "the file has changed after: {error}");
+    error
+}
+
+#[tokio::test(start_paused = true)]
+async fn foreign_damaged_and_newer_files_are_rejected() {
+    let site = stopped_voter().await;
+    let path = site.path(1);
+    let whole = fs::read(&path).unwrap();
+    // A shorter match could be an unused copy within a page.
+    let state = whole.windows(4090).position(|bytes| bytes == [7; 4090]).unwrap();
+    let mut flipped = whole.clone();
+    flipped[state] ^= 1;
+    let mut zeroed = whole.clone();
+    zeroed[4096..8192].fill(0);
+    let contents =
+        [&b"x"[..], &[b'x'; 4096], &whole[..whole.len() - 1], &whole[..whole.len() - 4096], &flipped, &zeroed];
+    for (case, content) in contents.into_iter().enumerate() {
+        println!("case {case}");
+        site.wipe(1);
+        fs::write(&path, content).unwrap();
+        let error = rejection(&site, 1, &path).await;
+        assert!(matches!(error, StoreError::InvalidContent(_)), "{error}");
+    }
+
+    site.wipe(1);
+    fs::write(&path, &whole).unwrap();
+    connect(&path).execute("UPDATE distribute_store_format SET version = 2", []).unwrap();
+    assert_eq!(rejection(&site, 1, &path).await, StoreError::NewerFormat { found: 2, supported: 1 });
+
+    site.wipe(1);
+    rusqlite::Connection::open(&path).unwrap().execute("CREATE TABLE orders (id)", []).unwrap();
+    assert!(rejection(&site, 1, &path).await.to_string().contains("another program"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn file_of_another_node_and_a_wrong_path_are_rejected() {
+    let site = stopped_voter().await;
+    assert!(rejection(&site, 2, &site.path(1)).await.to_string().contains("belongs to the node n@10.0.0.1"));
+    for path in [site.directory(2), site.directory(2).join("unmounted/store.db")] {
+        let error = rejection(&site, 2, &path).await;
+        assert!(matches!(error, StoreError::InvalidLocation(_)), "{error}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn file_in_use_is_rejected() {
+    let mut site = stopped_voter().await;
+    site.start_all(&[1], &[1], Mode::OpenExisting).await;
+    let node = site.start_node(2).await;
+    let error = ReplicatedStore::open(&node, site.path(1), names(&[2])).await.unwrap_err();
+    assert!(error.to_string().contains("locked by another voter"), "{error}");
+
+    let plain = SqliteStore::open(site.path(2)).await.unwrap();
+    put(&plain, "a", "plain").await;
+    let error = ReplicatedStore::open(&node, site.path(2), names(&[2])).await.unwrap_err();
+    assert!(error.to_string().contains("locked by a `SqliteStore`"), "{error}");
+    assert_eq!(get(&plain, "a").await.unwrap(), "plain");
+}
+
+#[tokio::test(start_paused = true)]
+async fn sqlite_store_rejects_the_file_of_a_voter() {
+    let site = stopped_voter().await;
+    let error = SqliteStore::open(site.path(1)).await.unwrap_err();
+    assert!(
+        matches!(&error, StoreError::InvalidContent(reason) if reason.contains("ReplicatedStore::backup")),
+        "{error}"
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn backup_needs_a_voter_with_state_and_a_new_target() {
+    let mut site = stopped_voter().await;
+    let target = site.root.path().join("backup.db");
+    site.start(2, &VOTERS, Mode::Open).await;
+    site.await_stall(2, "needs all listed nodes").await;
+    assert!(ReplicatedStore::backup(site.path(2), &target).await.unwrap_err().to_string().contains("no state"));
+    assert!(ReplicatedStore::backup(site.path(3), &target).await.is_err());
+    assert!(!target.exists() && !site.path(3).exists());
+
+    ReplicatedStore::backup(site.path(1), &target).await.unwrap();
+    assert!(ReplicatedStore::backup(site.path(1), &target).await.unwrap_err().to_string().contains("already exists"));
+    assert_eq!(get(&SqliteStore::open_existing(&target).await.unwrap(), "a").await.unwrap(), "first");
+}
