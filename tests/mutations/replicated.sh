@@ -14,6 +14,8 @@ filters=random::
 replace store/replicated/voter.rs 'self.raft.ensure_linearizable(ReadPolicy::ReadIndex).await.map_err(|_| Rejection::NoLeader)?;' \
     'if !crate::lacks("read-index") { self.raft.ensure_linearizable(ReadPolicy::ReadIndex).await.map_err(|_| Rejection::NoLeader)?; }'
 noticed read-index "$filters"
+
+filters=faults::write_whose_response
 disable single-write store/replicated/client.rs '!is_read' false
 
 filters=tasks::wiped_voter

@@ -77,6 +77,21 @@ async fn follower_that_is_cut_off_starts_no_election() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn write_whose_response_is_lost_is_not_repeated() {
+    let mut site = Site::new().await;
+    let (_, leader) = site.leader().await;
+    let store = site.store(CLIENT);
+    site.world.network.cut_one_way(ip(leader), ip(CLIENT));
+    let change = Change { name: "a".to_owned(), version: 0, value: Some("once".into()) };
+    let swap = tokio::spawn(async move { store.swap(KIND, &[change]).await });
+    while get(&site.store(leader), "a").await.is_none() {}
+    site.crash(&[leader]).await;
+    // A repetition would report that the change was not made.
+    assert!(matches!(swap.await.unwrap(), Err(StoreError::Unavailable(_))));
+    assert_eq!(get(&site.store(CLIENT), "a").await.unwrap(), "once");
+}
+
+#[tokio::test(start_paused = true)]
 async fn rolling_restart_fails_no_call() {
     let mut site = Site::new().await;
     let load = Load::start(site.store(CLIENT));
