@@ -175,7 +175,8 @@ def check_library(rustc):
 
 
 def check(directory, items):
-    rustc = build_dependencies(["--workspace", "--profile", "full", "--test", "entities"])
+    # These packages have the features of `.ci/build`, so its library is reused.
+    rustc = build_dependencies(["--workspace", "--exclude", "*replicated*", "--profile", "full", "--test", "entities"])
     check_library(rustc)
     excessive = []
     for item in items:
