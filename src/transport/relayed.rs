@@ -307,13 +307,16 @@ impl State {
         }
     }
 
-    /// Records an acknowledgement. After a silence, selects the nearest of the relays that have delivered packets of the peer.
-    /// If the silence came with a loss of packets, it selects the next one after the previous relay.
+    /// Records an acknowledgement. A route keeps its relay through a silence if that still delivers packets of the peer.
+    /// If the silence came with a loss of packets, it selects the next relay that delivers them, and otherwise the nearest.
     fn on_acknowledgement(&mut self, peer: ShortId, acknowledged: Option<Instant>, has_lost: bool, now: Instant) {
         let Some(route) = self.routes.get_mut(&peer) else { return };
         let was_responsive = is_recent(route.acknowledged, now);
         route.acknowledged = route.acknowledged.max(acknowledged);
-        if was_responsive && route.relay.is_some() {
+        let heard = |name: &NodeName| *self.relays.get(name)?.peers.get(&peer)?;
+        let is_active = |name: &NodeName| is_recent(heard(name), now);
+        // The nearest relay may deliver in only one direction, so a mere pause is no reason to return to it.
+        if route.relay.as_ref().is_some_and(|relay| was_responsive || !has_lost && is_active(relay)) {
             let delay = RETURN_DELAY * 2u32.saturating_pow(route.returns);
             if route.selected_at.is_some_and(|at| now.saturating_duration_since(at) >= delay) {
                 route.selected_at = Some(now);
@@ -323,8 +326,7 @@ impl State {
         }
         route.selected_at = Some(now);
         let previous = route.relay.take();
-        let heard = |name: &NodeName| *self.relays.get(name)?.peers.get(&peer)?;
-        let active = self.relays_by_peer.get(&peer).into_iter().flatten().filter(|name| is_recent(heard(name), now));
+        let active = self.relays_by_peer.get(&peer).into_iter().flatten().filter(|name| is_active(name));
         let selected = match previous.filter(|_| has_lost) {
             // The relays take turns in the order of their names. If all have had their turn, the first one is next.
             Some(previous) => active.min_by_key(|name| **name <= previous),
