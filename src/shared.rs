@@ -139,8 +139,7 @@ pub(crate) struct Shared {
 
     // Logs and statistics.
     pub(crate) event_log: EventLog,
-    /// Subjects and reasons of the health issues that other crates report.
-    pub(crate) stalls: Mutex<Vec<Weak<(String, String)>>>,
+    pub(crate) stalls: Mutex<Vec<Weak<StallReport>>>,
     /// Members that an operation could not dial, and that have had no connection since.
     pub(crate) unreached: Mutex<Vec<path_faults::FailedDial>>,
     pub(crate) counters: CallCounters,
@@ -164,6 +163,14 @@ pub(crate) struct ResourceCount {
     pub(crate) handshakes_most: usize,
     pub(crate) sessions: usize,
     pub(crate) waiting: usize,
+}
+
+/// A health issue that another crate reports.
+#[derive(Clone, Debug)]
+pub(crate) struct StallReport {
+    pub(crate) subject: String,
+    pub(crate) reason: String,
+    pub(crate) is_outage: bool,
 }
 
 impl Shared {

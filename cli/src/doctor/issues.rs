@@ -6,7 +6,7 @@ use distribute::NodeName;
 use distribute::inspect::{IssueKind, NodeInfo};
 
 use super::finding::Finding;
-use super::finding::Severity::Warning;
+use super::finding::Severity::{Problem, Warning};
 use super::paths;
 use crate::output::some_of;
 
@@ -78,6 +78,10 @@ fn add_issue(findings: &mut BTreeSet<Finding>, issue: &Issue<'_>, members: &[&st
         IssueKind::Relayed | IssueKind::NoPath if add_to_pairs(findings, issue, members) => return,
         IssueKind::CannotSend => paths::cannot_send(subject, &issue.text.replacen("this host", "its host", 1)),
         IssueKind::WrongSource => paths::wrong_source(subject, issue.text),
+        IssueKind::Outage => {
+            let advice = "The guide's chapter on the replicated store has the steps for each task.";
+            Finding::new(Problem, "store-outage", subject, issue.text, advice)
+        }
         _ => {
             let advice = "The documentation of `membership::HealthIssue` explains the causes.";
             Finding::new(Warning, "reported", subject, issue.text, advice)
@@ -107,7 +111,6 @@ mod tests {
 
     use serde_json::{Value, json};
 
-    use super::super::finding::Severity::Problem;
     use super::*;
 
     fn node(name: &str, issue: &str, details: Option<Value>) -> NodeInfo {
@@ -152,6 +155,16 @@ mod tests {
                 "unreachable-pair b@h:1 -> c@h:1: ping failed (old)",
             ]
         );
+    }
+
+    #[test]
+    fn only_an_outage_is_a_problem() {
+        let severity = |kind| {
+            let mut findings = BTreeSet::new();
+            add(&mut findings, &[node("a", "text", Some(json!({ "kind": kind, "peers": [], "error": null })))], &[]);
+            findings.pop_first().unwrap().severity
+        };
+        assert_eq!(["Outage", "Other"].map(severity), [Problem, Warning]);
     }
 
     #[test]

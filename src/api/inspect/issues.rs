@@ -34,6 +34,8 @@ pub enum IssueKind {
     CannotSend,
     /// [`HealthIssue::PathFault`] with [`ConnectError::WrongSource`].
     WrongSource,
+    /// [`HealthIssue::Stalled`] with `is_outage`.
+    Outage,
     /// Any other issue, including the kinds of later versions.
     #[serde(other)]
     Other,
@@ -53,6 +55,7 @@ impl IssueInfo {
             HealthIssue::PathFault { peer, error: error @ ConnectError::WrongSource { .. } } => {
                 (IssueKind::WrongSource, Vec::from_iter(peer.clone()), Some(error))
             }
+            HealthIssue::Stalled { is_outage: true, .. } => (IssueKind::Outage, Vec::new(), None),
             _ => (IssueKind::Other, Vec::new(), None),
         };
         Self { kind, peers, error: error.map(ConnectError::with_cause) }

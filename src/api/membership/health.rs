@@ -8,8 +8,8 @@ use crate::control::trust::expires_soon;
 use crate::error::ConnectError;
 use crate::id::NodeId;
 use crate::proto::membership::MemberState;
-use crate::shared::Shared;
 use crate::shared::path_faults::REPORT_TIME;
+use crate::shared::{Shared, StallReport};
 use crate::util::sync::lock;
 use crate::views::members::{HealthCheck, Unreachable};
 
@@ -125,6 +125,8 @@ pub enum HealthIssue {
         subject: String,
         /// The cause.
         reason: String,
+        /// Whether a replicated store serves no operation of this node. `distribute doctor` then fails.
+        is_outage: bool,
     },
     /// This node cannot dial a member that accepts connections, so a third member relays their packets. Check the firewalls
     /// and routes between the two hosts. The issue ends with the relayed connection.
@@ -170,7 +172,7 @@ impl fmt::Display for HealthIssue {
             Self::NoGate { error: None } => f.write_str("not connected to a gate"),
             Self::NoGate { error: Some(error) } => write!(f, "not connected to a gate: {}", error.with_cause()),
             Self::Revocations { reason } => write!(f, "no current list of revocations: {reason}"),
-            Self::Stalled { subject, reason } => write!(f, "{subject} is waiting: {reason}"),
+            Self::Stalled { subject, reason, .. } => write!(f, "{subject} is waiting: {reason}"),
             Self::Relayed { peer, error } => {
                 write!(f, "{} is reachable only through a relay: {}", peer.name(), error.with_cause())
             }
@@ -217,7 +219,7 @@ pub(crate) fn health(shared: &Shared) -> Health {
         let mut issues = Vec::from_iter(gate.list_fault().map(|reason| HealthIssue::Revocations { reason }));
         if *lock(&gate.opening) == crate::shared::guests::Opening::Closed {
             let reason = "it admits nobody until `Gate::open`".to_owned();
-            issues.push(HealthIssue::Stalled { subject: "the gate".to_owned(), reason });
+            issues.push(HealthIssue::Stalled { subject: "the gate".to_owned(), reason, is_outage: false });
         }
         if lock(&gate.impairment).announced() > 0 {
             issues.push(HealthIssue::GateCutOff);
@@ -259,8 +261,10 @@ pub(crate) fn health(shared: &Shared) -> Health {
 
 fn stalls(shared: &Shared) -> Vec<HealthIssue> {
     let stalls = lock(&shared.stalls);
-    let texts = stalls.iter().filter_map(Weak::upgrade).map(Arc::unwrap_or_clone);
-    texts.map(|(subject, reason)| HealthIssue::Stalled { subject, reason }).collect()
+    let reports = stalls.iter().filter_map(Weak::upgrade).map(Arc::unwrap_or_clone);
+    reports
+        .map(|StallReport { subject, reason, is_outage }| HealthIssue::Stalled { subject, reason, is_outage })
+        .collect()
 }
 
 fn assess(

@@ -7,6 +7,7 @@ use std::time::Duration;
 use crate::api::node::handle::{Node, WeakNode};
 use crate::config::{Config, Role};
 use crate::id::NodeId;
+use crate::shared::StallReport;
 use crate::shared::backoff::{Backoff, BackoffPolicy};
 use crate::shared::lifecycle::{Duty, Phase};
 use crate::transport::path::grade::Grade;
@@ -103,17 +104,23 @@ pub fn is_reopened(node: &Node) -> bool {
 #[doc(hidden)]
 #[derive(Debug)]
 pub struct Stall {
-    _texts: Arc<(String, String)>,
+    _report: Arc<StallReport>,
 }
 
 /// Adds [`HealthIssue::Stalled`](crate::membership::HealthIssue::Stalled) to the health.
 #[doc(hidden)]
 pub fn report_stall(node: &Node, subject: &str, reason: &str) -> Stall {
-    let texts = Arc::new((subject.to_owned(), reason.to_owned()));
+    report_stall_or_outage(node, subject, reason, false)
+}
+
+/// Like [`report_stall`], for a part that may have an outage.
+#[doc(hidden)]
+pub fn report_stall_or_outage(node: &Node, subject: &str, reason: &str, is_outage: bool) -> Stall {
+    let report = Arc::new(StallReport { subject: subject.to_owned(), reason: reason.to_owned(), is_outage });
     let mut stalls = lock(&node.shared().stalls);
     stalls.retain(|stall| stall.strong_count() > 0);
-    stalls.push(Arc::downgrade(&texts));
-    Stall { _texts: texts }
+    stalls.push(Arc::downgrade(&report));
+    Stall { _report: report }
 }
 
 /// Adds a warning of another crate to the events that inspection shows.
