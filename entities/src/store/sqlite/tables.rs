@@ -5,7 +5,7 @@ pub(crate) mod records;
 pub(crate) mod timers;
 
 use distribute::Bytes;
-use rusqlite::{Connection, OptionalExtension, Result, Statement, params};
+use rusqlite::{CachedStatement, Connection, OptionalExtension, Result, params};
 
 use crate::key::Key;
 use crate::store::checked::has_timers;
@@ -36,7 +36,7 @@ const SAVE: &str = "
     INSERT INTO distribute_entities_states VALUES (?1, ?2, ?3, ?4, ?5, ?6)
     ON CONFLICT DO UPDATE SET epoch = ?4, sequence = ?5, state = ?6 WHERE epoch <> ?4 OR sequence < ?5";
 
-/// The rows, states, timers and records of one kind. The methods are those of [`Store`](crate::store::Store).
+/// The rows, states, timers and records of one kind. Each method implements its namesake in [`Store`](crate::store::Store).
 #[derive(Clone, Copy)]
 pub(crate) struct Tables<'a> {
     connection: &'a Connection,
@@ -48,18 +48,23 @@ impl<'a> Tables<'a> {
         Self { connection, kind }
     }
 
+    /// Uses the schema in memory. A damaged page of `sqlite_schema` could hide the table.
+    fn has_table(self, name: &str) -> Result<bool> {
+        self.connection.prepare(&format!("PRAGMA table_info({name})"))?.exists([])
+    }
+
     pub(crate) fn rows(self, prefix: &str) -> Result<Vec<Row>> {
         let row = |row: &rusqlite::Row<'_>| {
             let version = row.get::<_, i64>(1)?.cast_unsigned();
             Ok(Row { name: row.get(0)?, version, value: row.get::<_, Vec<u8>>(2)?.into() })
         };
-        self.connection.prepare(ROWS)?.query_map([self.kind, prefix], row)?.collect()
+        self.connection.prepare_cached(ROWS)?.query_map([self.kind, prefix], row)?.collect()
     }
 
     pub(crate) fn swap(self, changes: &[Change]) -> Result<Vec<bool>> {
-        let mut create = self.connection.prepare(CREATE)?;
-        let mut replace = self.connection.prepare(REPLACE)?;
-        let mut delete = self.connection.prepare(DELETE)?;
+        let mut create = self.connection.prepare_cached(CREATE)?;
+        let mut replace = self.connection.prepare_cached(REPLACE)?;
+        let mut delete = self.connection.prepare_cached(DELETE)?;
         let swap = |Change { name, version, value }: &Change| {
             let version = version.cast_signed();
             let changed = match value.as_deref() {
@@ -73,7 +78,7 @@ impl<'a> Tables<'a> {
     }
 
     pub(crate) fn load(self, keys: &[Key]) -> Result<Vec<Option<Bytes>>> {
-        let mut statement = self.connection.prepare(LOAD)?;
+        let mut statement = self.connection.prepare_cached(LOAD)?;
         load_batch(keys, |key| {
             let state = statement.query_row(params![self.kind, key.as_bytes()], |row| row.get::<_, Option<Vec<u8>>>(0));
             Ok(state.optional()?.flatten().map(Bytes::from))
@@ -98,18 +103,18 @@ impl<'a> Tables<'a> {
 /// The statements for the writes of one kind.
 struct States<'a> {
     kind: &'a str,
-    is_owner: Statement<'a>,
-    last_write: Statement<'a>,
-    save: Statement<'a>,
+    is_owner: CachedStatement<'a>,
+    last_write: CachedStatement<'a>,
+    save: CachedStatement<'a>,
 }
 
 impl<'a> States<'a> {
     fn new(Tables { connection, kind }: Tables<'a>) -> Result<Self> {
         Ok(Self {
             kind,
-            is_owner: connection.prepare(IS_OWNER)?,
-            last_write: connection.prepare(LAST_WRITE)?,
-            save: connection.prepare(SAVE)?,
+            is_owner: connection.prepare_cached(IS_OWNER)?,
+            last_write: connection.prepare_cached(LAST_WRITE)?,
+            save: connection.prepare_cached(SAVE)?,
         })
     }
 

@@ -37,6 +37,6 @@ impl Tables<'_> {
 
     fn page(self, query: &str, scan: &KeyScan) -> Result<Vec<Key>> {
         let arguments = params![self.kind, scan.start.as_bytes(), scan.end(), scan.limit];
-        self.connection.prepare(query)?.query_map(arguments, key)?.collect()
+        self.connection.prepare_cached(query)?.query_map(arguments, key)?.collect()
     }
 }

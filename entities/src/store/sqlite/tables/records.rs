@@ -12,7 +12,7 @@ pub(crate) const TABLE: &str = "
         PRIMARY KEY (kind, name)
     ) STRICT";
 
-const HAS_TABLE: &str = "SELECT 1 FROM sqlite_schema WHERE name = 'distribute_entities_records'";
+const NAME: &str = "distribute_entities_records";
 const ADD: &str = "INSERT INTO distribute_entities_records VALUES (?1, ?2, ?3, ?4) ON CONFLICT DO NOTHING";
 const REMOVE: &str = "DELETE FROM distribute_entities_records WHERE kind = ?1 AND name = ?2";
 const SCAN: &str = "SELECT shard, name, value FROM distribute_entities_records WHERE kind = ?1 AND name >= ?2 AND name < ?3 ORDER BY name";
@@ -22,7 +22,7 @@ impl Tables<'_> {
         let Self { connection, kind } = self;
         connection.execute_batch(TABLE)?;
         let mut states = States::new(self)?;
-        let mut add = connection.prepare(ADD)?;
+        let mut add = connection.prepare_cached(ADD)?;
         let mut replaced = Vec::new();
         let save = |write: &RecordWrite| {
             if !states.is_owner(&write.shard_row(), write.epoch)? {
@@ -53,7 +53,7 @@ impl Tables<'_> {
 
     pub(crate) fn scan_records(self, scan: &RecordScan) -> Result<Vec<Record>> {
         let Self { connection, kind } = self;
-        if !connection.prepare(HAS_TABLE)?.exists([])? {
+        if !self.has_table(NAME)? {
             return Ok(Vec::new());
         }
         let wanted = |row: &Row<'_>| {
@@ -63,7 +63,7 @@ impl Tables<'_> {
             }
             Ok(Some(Record { shard, name: row.get(1)?, value: row.get::<_, Vec<u8>>(2)?.into() }))
         };
-        let mut statement = connection.prepare(SCAN)?;
+        let mut statement = connection.prepare_cached(SCAN)?;
         scan.page(statement.query_map(params![kind, scan.start, scan.end], wanted)?.filter_map(Result::transpose))
     }
 
@@ -71,7 +71,7 @@ impl Tables<'_> {
         let Self { connection, kind } = self;
         connection.execute_batch(TABLE)?;
         let mut states = States::new(self)?;
-        let mut statement = connection.prepare(REMOVE)?;
+        let mut statement = connection.prepare_cached(REMOVE)?;
         let remove = |removal: &RecordRemoval| {
             let is_owner = states.is_owner(&removal.shard_row(), removal.epoch)?;
             if is_owner {

@@ -1,6 +1,6 @@
 //! The index of timers. The first write of a kind with timers creates its table.
 
-use rusqlite::{Connection, OptionalExtension, Result, params};
+use rusqlite::{OptionalExtension, Result, params};
 
 use super::Tables;
 use super::keys::key;
@@ -14,7 +14,7 @@ pub(crate) const TABLE: &str = "
     ) STRICT, WITHOUT ROWID;
     CREATE INDEX IF NOT EXISTS distribute_entities_timers_by_time ON distribute_entities_timers (kind, due, key, shard);";
 
-const HAS_TABLE: &str = "SELECT 1 FROM sqlite_schema WHERE name = 'distribute_entities_timers'";
+const NAME: &str = "distribute_entities_timers";
 const GET: &str = "SELECT due FROM distribute_entities_timers WHERE kind = ?1 AND key = ?2";
 const SET: &str =
     "INSERT INTO distribute_entities_timers VALUES (?1, ?2, ?3, ?4) ON CONFLICT DO UPDATE SET due = ?4 WHERE due <> ?4";
@@ -23,16 +23,12 @@ const SCAN: &str = "
     SELECT key, due, shard FROM distribute_entities_timers WHERE kind = ?1 AND (due, key) > (?2, ?3) AND due <= ?4
     ORDER BY due, key";
 
-fn has_table(connection: &Connection) -> Result<bool> {
-    connection.prepare(HAS_TABLE)?.exists([])
-}
-
 impl Tables<'_> {
     pub(super) fn change_timers(self, writes: &[CheckedWrite], outcomes: &[SaveOutcome]) -> Result<()> {
         let Self { connection, kind } = self;
         connection.execute_batch(TABLE)?;
-        let mut set = connection.prepare(SET)?;
-        let mut remove = connection.prepare(REMOVE)?;
+        let mut set = connection.prepare_cached(SET)?;
+        let mut remove = connection.prepare_cached(REMOVE)?;
         for (checked, _) in writes.iter().zip(outcomes).filter(|(_, outcome)| **outcome == SaveOutcome::Saved) {
             let key = &checked.write.key;
             match checked.timer {
@@ -47,8 +43,8 @@ impl Tables<'_> {
     pub(crate) fn load_timed(self, keys: &[Key]) -> Result<Vec<TimedState>> {
         let Self { connection, kind } = self;
         let mut states: Vec<_> = self.load(keys)?.into_iter().map(TimedState::without_timer).collect();
-        if has_table(connection)? {
-            let mut get = connection.prepare(GET)?;
+        if self.has_table(NAME)? {
+            let mut get = connection.prepare_cached(GET)?;
             for (state, key) in states.iter_mut().zip(keys) {
                 let due = get.query_row(params![kind, key.as_bytes()], |row| row.get(0)).optional()?;
                 state.due = due.map(i64::cast_unsigned);
@@ -60,11 +56,11 @@ impl Tables<'_> {
     pub(crate) fn scan_timers(self, scan: &TimerScan) -> Result<Vec<(u64, Key)>> {
         let Self { connection, kind } = self;
         let mut page = Vec::new();
-        if !has_table(connection)? {
+        if !self.has_table(NAME)? {
             return Ok(page);
         }
         let TimerScan { shards, after, until, limit } = scan;
-        let mut statement = connection.prepare(SCAN)?;
+        let mut statement = connection.prepare_cached(SCAN)?;
         let mut rows =
             statement.query(params![kind, after.0.cast_signed(), after.1.as_bytes(), until.cast_signed()])?;
         while page.len() < usize::from(*limit)
