@@ -3,7 +3,7 @@
 //! | part | modules |
 //! |---|---|
 //! | values | `format` for files, `protocol` for calls, `operation` for both, and `raft` for openraft |
-//! | a file | `file` checks and creates it, `schema` and `checksum` are its tables, and `disk` runs its transactions |
+//! | a file | `file` checks and creates it, `schema` has its tables, `checksum` and `verifier` find damage, and `disk` runs its transactions |
 //! | a voter | `voter` joins `log`, `state`, `snapshot` and `network`; `upkeep` is its periodic work |
 //! | a node with a file | `server` has its methods, and `driver` its task, which follows the `rules` |
 //! | a handle | `client` calls the leader that `survey` has found |
@@ -32,6 +32,7 @@ mod survey;
 #[cfg(test)]
 mod tests;
 mod upkeep;
+mod verifier;
 mod voter;
 mod window;
 
@@ -99,8 +100,8 @@ use crate::key::Key;
 /// network file system. **Never copy them, and never restore them from a disk image**: the voter would forget its votes, which
 /// can lose confirmed writes. Delete them instead, or use [`backup`](Self::backup).
 ///
-/// Each row of the file has a checksum, which a voter verifies when it uses the row. Each start verifies the whole file,
-/// including its indexes. A voter whose file fails stops voting, and tries again with growing pauses.
+/// Each row of the file has a checksum, and each index a copy. Each operation verifies the parts that it uses, and each start
+/// the whole file. A voter whose file fails stops voting, and tries again with growing pauses.
 ///
 /// # Limits
 /// - A disk needs three times the size of the state, for the transfer of a copy. Unless a quorum also has 128 MiB of free

@@ -34,6 +34,8 @@ pub(super) fn backup(path: &Path, target: &Path) -> Result<BackupInfo, StoreErro
         return Err(StoreError::InvalidContent(reason));
     }
     let convert = |copy: &Path| {
+        // A copy would no longer show that a damaged page hides rows.
+        schema::verify(&source).map_err(|error| store_error(path, &error))?;
         copy_database(&source, copy).map_err(|error| store_error(path, &error))?;
         let converted = convert(&mut connect(copy, IfMissing::Fail)?).map_err(|error| store_error(path, &error))?;
         converted.ok_or_else(|| {
@@ -47,7 +49,6 @@ fn convert(connection: &mut Connection) -> rusqlite::Result<Option<BackupInfo>> 
     // The copy is deleted after an error, and synced otherwise.
     connection.execute_batch("PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF")?;
     let transaction = connection.transaction()?;
-    schema::verify(&transaction)?;
     let mut applied: Applied = schema::get(&transaction)?.unwrap_or_default();
     let Some(mut last) = applied.last else { return Ok(None) };
     // A confirmed write may still wait in the log, because a follower learns later that it is committed.

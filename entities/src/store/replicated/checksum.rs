@@ -5,7 +5,7 @@
 
 use rusqlite::functions::{Context, FunctionFlags};
 use rusqlite::types::ValueRef;
-use rusqlite::{Connection, Error, Params, Result};
+use rusqlite::{Connection, Error, Result};
 
 /// The value is part of the format of the file.
 fn checksum<'a>(values: impl Iterator<Item = ValueRef<'a>>) -> i64 {
@@ -38,27 +38,4 @@ pub(super) fn add_functions(connection: &Connection) -> Result<()> {
             false => Err(Error::UserFunctionError("a row has a wrong checksum".into())),
         }
     })
-}
-
-/// A table with a column `checksum`.
-#[derive(Clone, Copy)]
-pub(super) struct Table {
-    pub(super) name: &'static str,
-    /// The other columns.
-    pub(super) columns: &'static str,
-}
-
-impl Table {
-    /// Verifies the rows that a condition selects with each of the parameters.
-    pub(super) fn verify<P: Params>(
-        self,
-        connection: &Connection,
-        condition: &str,
-        parameters: impl IntoIterator<Item = P>,
-    ) -> Result<()> {
-        let Self { name, columns } = self;
-        let query = format!("SELECT count(verified(checksum, {columns})) FROM main.{name} WHERE {condition}");
-        let mut statement = connection.prepare(&query)?;
-        parameters.into_iter().try_for_each(|parameters| statement.query_row(parameters, |_| Ok(())))
-    }
 }

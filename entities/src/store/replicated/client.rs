@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::findings;
 use super::format::StoreId;
-use super::operation::{Action, MAX_UPDATE_SIZE, Output, Query, Update};
+use super::operation::{Action, Output, Query, Update, check_size};
 use super::protocol::{EXECUTE, HANDLES, Leader, Operation, Rejection, Request, Response, Summary};
 use super::rules::List;
 use super::survey::{MIN_INTERVAL, Survey};
@@ -78,11 +78,8 @@ impl Client {
     pub(super) async fn update(&self, kind: &str, action: Action) -> Result<Output, StoreError> {
         let update = Update { kind: kind.to_owned(), action };
         let encoded = Envelope::new(&update).map_err(|error| StoreError::Denied(explain(&error)))?.to_bytes();
-        let size = encoded.len();
-        if size > MAX_UPDATE_SIZE {
-            return Err(StoreError::Denied(format!("write has {size} bytes, at most {MAX_UPDATE_SIZE} are allowed")));
-        }
-        let share = Window::share(&update.action, size);
+        check_size(&encoded)?;
+        let share = Window::share(&update.action, encoded.len());
         drop(update);
         self.execute(Operation::Update(encoded), share).await.and_then(output)
     }

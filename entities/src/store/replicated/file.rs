@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File, TryLockError};
-use std::io::ErrorKind;
+use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
 use distribute::NodeName;
@@ -169,7 +169,12 @@ impl VoterFile {
 
 pub(super) fn connect(path: &Path, if_missing: IfMissing) -> Result<Connection, StoreError> {
     let connection = connect_checked(path, if_missing)?;
-    checksum::add_functions(&connection).map_err(|error| open_error(path, &error))?;
+    // The default holds fewer statements than the operations and their checks use.
+    connection.set_prepared_statement_cache_capacity(64);
+    let failed = |error| open_error(path, &error);
+    // A container may have no temporary directory, and one large deletion would then stop all voters.
+    connection.execute_batch("PRAGMA temp_store = MEMORY").map_err(failed)?;
+    checksum::add_functions(&connection).map_err(failed)?;
     Ok(connection)
 }
 
@@ -194,14 +199,24 @@ pub(super) fn format(path: &Path, connection: &Connection) -> Result<Format, Sto
 
 /// Returns the directory of the snapshots that a voter sends or receives.
 pub(super) fn snapshot_directory(path: &Path) -> PathBuf {
-    with_suffix(path, "-snapshots")
+    beside(path, "-snapshots")
+}
+
+/// Follows a link, so that all paths of one file lead to the same lock, and to the same disk.
+fn beside(database: &Path, suffix: &str) -> PathBuf {
+    with_suffix(&database.canonicalize().unwrap_or_else(|_| database.to_owned()), suffix)
 }
 
 fn lock(database: &Path) -> Result<File, StoreError> {
-    // Two links to one file must have the same lock.
-    let target = database.canonicalize().unwrap_or_else(|_| database.to_owned());
-    let path = with_suffix(&target, "-voter");
-    let file = File::options().append(true).create(true).open(&path).map_err(|error| file_error(database, &error))?;
+    let path = beside(database, "-voter");
+    let failed = |error: io::Error| match error.kind() {
+        ErrorKind::NotFound => StoreError::InvalidLocation(format!(
+            "the directory of {} is missing; create or mount it",
+            database.display()
+        )),
+        _ => file_error(database, &error),
+    };
+    let file = File::options().append(true).create(true).open(&path).map_err(failed)?;
     match file.try_lock() {
         Ok(()) => Ok(file),
         Err(TryLockError::WouldBlock) => Err(locked(database, "another voter")),

@@ -5,13 +5,15 @@ use rusqlite::{Connection, Result};
 use serde::{Deserialize, Serialize};
 
 use super::format::{Command, Entry, Payload};
-use super::schema::{self, RECORDS, ROWS, STATES, TIMERS};
+use super::schema;
+use super::verifier::Verifier;
+use crate::error::StoreError;
 use crate::key::Key;
 use crate::store::sqlite::room::Purpose;
 use crate::store::sqlite::tables::Tables;
 use crate::store::{
-    Change, CheckedWrite, KeyScan, Record, RecordRemoval, RecordScan, RecordWrite, Row, SHARD_PREFIX, SaveOutcome,
-    TimedState, TimerScan, Write,
+    Change, CheckedWrite, KeyScan, Record, RecordRemoval, RecordScan, RecordWrite, Row, SaveOutcome, TimedState,
+    TimerScan, Write,
 };
 
 /// Maximum size of the keys and states of one save, in bytes. The rest of a message of the default size is for the
@@ -19,7 +21,14 @@ use crate::store::{
 pub(super) const MAX_WRITE_SIZE: usize = (16 << 20) - (64 << 10);
 
 /// Maximum size of an encoded [`Update`], in bytes. A larger entry would fit into no message, and block the log.
-pub(super) const MAX_UPDATE_SIZE: usize = MAX_WRITE_SIZE + (32 << 10);
+const MAX_UPDATE_SIZE: usize = MAX_WRITE_SIZE + (32 << 10);
+
+pub(super) fn check_size(encoded: &Bytes) -> Result<(), StoreError> {
+    match encoded.len() {
+        ..=MAX_UPDATE_SIZE => Ok(()),
+        size => Err(StoreError::Denied(format!("write has {size} bytes, at most {MAX_UPDATE_SIZE} are allowed"))),
+    }
+}
 
 /// A call that writes. The log stores its encoding, so neither that nor the meaning of a variant may ever change.
 #[derive(Clone, Debug, Serialize, Deserialize, Message)]
@@ -81,11 +90,11 @@ impl Action {
         match self {
             Self::Swap(changes) => verifier.rows(changes.iter().map(|change| change.name.clone())),
             Self::Save(writes) => verifier.writes(writes.iter()),
-            Self::SaveChecked(writes) => verifier.writes(writes.iter().map(|checked| &checked.write)),
+            Self::SaveChecked(writes) => verifier.checked_writes(writes.iter()),
             Self::RemoveTombstones(scan) => verifier.tombstones(scan),
             Self::SaveWithRecords(writes) => {
                 verifier.rows(writes.iter().map(RecordWrite::shard_row))?;
-                verifier.states(writes.iter().filter_map(|write| Some(&write.state.as_ref()?.write.key)))
+                verifier.checked_writes(writes.iter().filter_map(|write| write.state.as_ref()))
             }
             Self::RemoveRecords(removals) => verifier.rows(removals.iter().map(RecordRemoval::shard_row)),
         }
@@ -113,7 +122,7 @@ impl Action {
 }
 
 impl Query {
-    /// Verifies the rows that it returns. Keys come from an index, which only the start of a voter verifies.
+    /// Also verifies the rows on which the result depends.
     pub(super) fn run(&self, connection: &Connection, kind: &str) -> Result<Output> {
         let tables = Tables::new(connection, kind);
         let verifier = Verifier { connection, kind };
@@ -134,55 +143,22 @@ impl Query {
                 verifier.timers(keys.iter().take(states.len()))?;
                 Ok(Output::TimedStates(states))
             }
-            Self::ScanTimers(scan) => tables.scan_timers(scan).map(Output::Timers),
-            Self::ScanKeys(scan) => tables.scan_keys(scan).map(Output::Keys),
+            Self::ScanTimers(scan) => {
+                let timers = tables.scan_timers(scan)?;
+                verifier.timer_page(scan, &timers)?;
+                Ok(Output::Timers(timers))
+            }
+            Self::ScanKeys(scan) => {
+                let keys = tables.scan_keys(scan)?;
+                verifier.key_page(scan, &keys)?;
+                Ok(Output::Keys(keys))
+            }
             Self::ScanRecords(scan) => {
                 let records = fitting(tables.scan_records(scan)?, Record::encoded_size);
-                RECORDS.verify(connection, BY_NAME, records.iter().map(|record| (kind, &record.name)))?;
+                verifier.record_page(scan, &records)?;
                 Ok(Output::Records(records))
             }
         }
-    }
-}
-
-const BY_NAME: &str = "kind = ?1 AND name = ?2";
-const BY_KEY: &str = "kind = ?1 AND key = ?2";
-
-/// Verifies the checksums of some rows of one kind.
-#[derive(Clone, Copy)]
-struct Verifier<'a> {
-    connection: &'a Connection,
-    kind: &'a str,
-}
-
-impl Verifier<'_> {
-    fn rows(self, names: impl Iterator<Item = String>) -> Result<()> {
-        ROWS.verify(self.connection, BY_NAME, names.map(|name| (self.kind, name)))
-    }
-
-    fn rows_with_prefix(self, prefix: &str) -> Result<()> {
-        ROWS.verify(self.connection, "kind = ?1 AND name >= ?2 AND name < ?2 || '~'", [(self.kind, prefix)])
-    }
-
-    fn states<'k>(self, keys: impl Iterator<Item = &'k Key>) -> Result<()> {
-        STATES.verify(self.connection, BY_KEY, keys.map(|key| (self.kind, key.as_bytes())))
-    }
-
-    fn timers<'k>(self, keys: impl Iterator<Item = &'k Key>) -> Result<()> {
-        TIMERS.verify(self.connection, BY_KEY, keys.map(|key| (self.kind, key.as_bytes())))
-    }
-
-    fn writes<'w>(self, writes: impl Iterator<Item = &'w Write> + Clone) -> Result<()> {
-        self.rows(writes.clone().map(Write::shard_row))?;
-        self.states(writes.map(|write| &write.key))
-    }
-
-    fn tombstones(self, scan: &KeyScan) -> Result<()> {
-        let in_page = "typeof(state) = 'null' AND rowid IN (
-            SELECT rowid FROM distribute_entities_states WHERE kind = ?1 AND key >= ?2 AND key < ?3 ORDER BY key LIMIT ?4
-        )";
-        self.rows_with_prefix(SHARD_PREFIX)?;
-        STATES.verify(self.connection, in_page, [(self.kind, scan.start.as_bytes(), scan.end(), scan.limit)])
     }
 }
 

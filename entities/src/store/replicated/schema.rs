@@ -5,9 +5,8 @@ use std::ops::Range;
 
 use distribute::message::Envelope;
 use distribute::{Bytes, Message};
-use rusqlite::{Connection, Error, OptionalExtension, Result, params};
+use rusqlite::{Connection, Error, OptionalExtension, Result, params, params_from_iter};
 
-use super::checksum::Table;
 use super::format::{Applied, Entry, Identity, Position, Vote};
 use crate::store::sqlite::tables::{records, timers};
 use crate::store::sqlite::{FORMAT_TABLE, column};
@@ -45,15 +44,57 @@ const TABLES: &str = "
     CREATE TABLE distribute_store_format (version INTEGER NOT NULL) STRICT;
     INSERT INTO distribute_store_format VALUES (1);";
 
-pub(super) const ROWS: Table = Table { name: "distribute_entities_rows", columns: "kind, name, version, value" };
-pub(super) const STATES: Table =
-    Table { name: "distribute_entities_states", columns: "kind, key, shard, epoch, sequence, state" };
-pub(super) const TIMERS: Table = Table { name: "distribute_entities_timers", columns: "kind, key, shard, due" };
-pub(super) const RECORDS: Table = Table { name: "distribute_entities_records", columns: "kind, name, shard, value" };
+/// A table with a column `checksum`.
+#[derive(Clone, Copy)]
+pub(super) struct Table {
+    pub(super) name: &'static str,
+    /// The other columns.
+    columns: &'static str,
+}
+
+impl Table {
+    /// Returns a condition that fails for a damaged row.
+    pub(super) fn is_intact(self) -> String {
+        format!("verified(checksum, {})", self.columns)
+    }
+}
+
+const ROWS: Table = Table { name: "distribute_entities_rows", columns: "kind, name, version, value" };
+const STATES: Table = Table { name: "distribute_entities_states", columns: "kind, key, shard, epoch, sequence, state" };
+const TIMERS: Table = Table { name: "distribute_entities_timers", columns: "kind, key, shard, due" };
+const RECORDS: Table = Table { name: "distribute_entities_records", columns: "kind, name, shard, value" };
 const VALUES: Table = Table { name: "distribute_store_values", columns: "name, value" };
 const LOG: Table = Table { name: "distribute_store_log", columns: "position, entry" };
 
 const STATE_TABLES: [Table; 4] = [ROWS, STATES, TIMERS, RECORDS];
+
+/// A second copy of an index. A damaged index can hide a row, and the checksum of that row is then never read.
+#[derive(Clone, Copy)]
+pub(super) struct Twin {
+    name: &'static str,
+    pub(super) table: Table,
+    pub(super) columns: &'static str,
+}
+
+/// The condition of each twin. It holds for all rows, and keeps the statements of `SqliteStore` on the first index.
+const IN_TWIN: &str = "length(kind) >= 0";
+
+impl Twin {
+    /// Returns the part of a query that follows `FROM` and a schema.
+    pub(super) fn source(self) -> String {
+        format!("{} INDEXED BY {} WHERE {IN_TWIN}", self.table.name, self.name)
+    }
+}
+
+pub(super) const ROW_NAMES: Twin = Twin { name: "distribute_store_row_names", table: ROWS, columns: "kind, name" };
+pub(super) const STATE_KEYS: Twin = Twin { name: "distribute_store_state_keys", table: STATES, columns: "kind, key" };
+pub(super) const TIMER_KEYS: Twin = Twin { name: "distribute_store_timer_keys", table: TIMERS, columns: "kind, key" };
+pub(super) const TIMER_TIMES: Twin =
+    Twin { name: "distribute_store_timer_times", table: TIMERS, columns: "kind, due, key, shard" };
+pub(super) const RECORD_NAMES: Twin =
+    Twin { name: "distribute_store_record_names", table: RECORDS, columns: "kind, name, shard" };
+
+const TWINS: [Twin; 5] = [ROW_NAMES, STATE_KEYS, TIMER_KEYS, TIMER_TIMES, RECORD_NAMES];
 
 /// A row of `distribute_store_values`.
 pub(super) trait Value: Message {
@@ -78,7 +119,11 @@ impl Value for Position {
 }
 
 pub(super) fn create(connection: &Connection) -> Result<()> {
-    connection.execute_batch(TABLES)
+    connection.execute_batch(TABLES)?;
+    for Twin { name, table, columns } in TWINS {
+        connection.execute_batch(&format!("CREATE INDEX {name} ON {} ({columns}) WHERE {IN_TWIN}", table.name))?;
+    }
+    Ok(())
 }
 
 /// Converts the tables of a `SqliteStore`, which rejects the result.
@@ -91,8 +136,9 @@ pub(super) fn from_plain(connection: &Connection) -> Result<()> {
         connection.execute_batch(&format!("ALTER TABLE {name} RENAME TO plain_{name}"))?;
     }
     create(connection)?;
-    for Table { name, .. } in STATE_TABLES {
-        connection.execute_batch(&format!("INSERT INTO {name} SELECT * FROM plain_{name}; DROP TABLE plain_{name}"))?;
+    for table @ Table { name, .. } in STATE_TABLES {
+        copy_rows(connection, &format!("plain_{name}"), table)?;
+        connection.execute_batch(&format!("DELETE FROM plain_{name}; DROP TABLE plain_{name}"))?;
     }
     Ok(())
 }
@@ -102,6 +148,9 @@ pub(super) fn into_plain(connection: &Connection) -> Result<()> {
     connection.execute_batch(
         "DROP TABLE distribute_store_format; DROP TABLE distribute_store_values; DROP TABLE distribute_store_log",
     )?;
+    for Twin { name, .. } in TWINS {
+        connection.execute_batch(&format!("DROP INDEX {name}"))?;
+    }
     for Table { name, .. } in STATE_TABLES {
         connection.execute_batch(&format!("ALTER TABLE {name} DROP COLUMN checksum"))?;
     }
@@ -119,20 +168,40 @@ pub(super) fn verify_pages(connection: &Connection) -> Result<()> {
 /// Like [`verify_pages`], and checks each checksum.
 pub(super) fn verify(connection: &Connection) -> Result<()> {
     verify_pages(connection)?;
-    STATE_TABLES.iter().chain(&[VALUES, LOG]).try_for_each(|table| table.verify(connection, "true", [()]))
+    for table in STATE_TABLES.iter().chain(&[VALUES, LOG]) {
+        column::<i64>(connection, &format!("SELECT count({}) FROM main.{}", table.is_intact(), table.name))?;
+    }
+    Ok(())
 }
 
 /// Replaces the state by that of the attached database `source`.
 pub(super) fn replace_state(connection: &Connection) -> Result<Applied> {
-    let copy = |Table { name, columns }| {
-        format!("REPLACE INTO main.{name} SELECT {columns} FROM source.{name} WHERE verified(checksum, {columns})")
-    };
-    for table in STATE_TABLES {
-        connection.execute(&format!("DELETE FROM main.{}", table.name), [])?;
-        connection.execute(&copy(table), [])?;
+    let intact_rows = |table: Table| format!("source.{} WHERE {}", table.name, table.is_intact());
+    for twin in [ROW_NAMES, STATE_KEYS, TIMER_KEYS, RECORD_NAMES] {
+        connection.execute(&format!("DELETE FROM main.{}", twin.table.name), [])?;
+        let copied = copy_rows(connection, &intact_rows(twin.table), twin.table)?;
+        if column::<i64>(connection, &format!("SELECT count(*) FROM source.{}", twin.source()))? != [copied] {
+            return Err(differing_index());
+        }
     }
-    connection.execute(&format!("{} AND name = ?1", copy(VALUES)), [Applied::NAME])?;
+    connection.execute("DELETE FROM main.distribute_store_values WHERE name = ?1", [Applied::NAME])?;
+    copy_rows(connection, &format!("{} AND name = '{}'", intact_rows(VALUES), Applied::NAME), VALUES)?;
     Ok(get(connection)?.unwrap_or_default())
+}
+
+/// Returns the number of rows. With one statement for all rows, SQLite would keep each page that it reuses in memory.
+fn copy_rows(connection: &Connection, source: &str, Table { name, columns }: Table) -> Result<i64> {
+    let mut select = connection.prepare(&format!("SELECT {columns} FROM {source}"))?;
+    let len = select.column_count();
+    let mut insert = connection.prepare(&format!("INSERT INTO main.{name} VALUES ({})", vec!["?"; len].join(", ")))?;
+    let mut rows = select.query([])?;
+    let mut count = 0;
+    while let Some(row) = rows.next()? {
+        let values: Vec<rusqlite::types::Value> = (0..len).map(|index| row.get(index)).collect::<Result<_>>()?;
+        insert.execute(params_from_iter(values))?;
+        count += 1;
+    }
+    Ok(count)
 }
 
 pub(super) fn get<V: Value>(connection: &Connection) -> Result<Option<V>> {
@@ -142,7 +211,7 @@ pub(super) fn get<V: Value>(connection: &Connection) -> Result<Option<V>> {
 
 pub(super) fn set<V: Value>(connection: &Connection, value: &V) -> Result<()> {
     let statement = "REPLACE INTO distribute_store_values VALUES (?1, ?2)";
-    connection.execute(statement, params![V::NAME, &encode(value)?[..]]).map(drop)
+    connection.prepare_cached(statement)?.execute(params![V::NAME, &encode(value)?[..]]).map(drop)
 }
 
 /// Returns the index and the stored size of each entry.
@@ -159,7 +228,7 @@ pub(super) fn entries(connection: &Connection, indexes: Range<u64>) -> Result<Ve
 }
 
 pub(super) fn append(connection: &Connection, entries: &[Entry]) -> Result<()> {
-    let mut statement = connection.prepare("REPLACE INTO distribute_store_log VALUES (?1, ?2)")?;
+    let mut statement = connection.prepare_cached("REPLACE INTO distribute_store_log VALUES (?1, ?2)")?;
     for entry in entries {
         statement.execute(params![entry.position.index.cast_signed(), &encode(entry)?[..]])?;
     }
@@ -190,6 +259,10 @@ fn first_column<M: Message>(row: &rusqlite::Row<'_>) -> Result<M> {
 
 pub(super) fn decode<M: Message>(encoded: Bytes) -> Result<M> {
     Envelope::from_bytes(encoded).and_then(|envelope| envelope.decode()).map_err(damaged)
+}
+
+pub(super) fn differing_index() -> Error {
+    damaged("an index differs from its copy")
 }
 
 /// Returns an error that becomes [`InvalidContent`](crate::StoreError::InvalidContent).

@@ -20,7 +20,7 @@ use super::disk::Disk;
 use super::format::{Command, Entry, Members, Position, StoreId, Vote, VoterId};
 use super::log::Log;
 use super::network::{Contacts, Network};
-use super::operation::{MAX_UPDATE_SIZE, Output, Update};
+use super::operation::{Output, Update, check_size};
 use super::protocol::{Operation, RaftCall, RaftResponse, RaftResult, Rejection, Response, Summary};
 use super::raft::{self, Invalid, Types, log_id, position};
 use super::schema;
@@ -235,11 +235,8 @@ impl Voter {
 
 /// Returns the purpose of an update, and its share of the window. An entry that no voter can apply would stop them all.
 fn check_update(encoded: &Bytes) -> Result<(Purpose, u32), StoreError> {
-    let size = encoded.len();
-    if size > MAX_UPDATE_SIZE {
-        return Err(StoreError::Denied(format!("write has {size} bytes, at most {MAX_UPDATE_SIZE} are allowed")));
-    }
+    check_size(encoded)?;
     let decoded = Envelope::from_bytes(encoded.clone()).and_then(|envelope| envelope.decode());
     let Update { action, .. } = decoded.map_err(|error| StoreError::Denied(explain(&error)))?;
-    Ok((action.purpose(), Window::share(&action, size)))
+    Ok((action.purpose(), Window::share(&action, encoded.len())))
 }
