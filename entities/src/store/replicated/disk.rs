@@ -24,6 +24,9 @@ use crate::store::sqlite::{IfMissing, column, open_error, stopped, store_error};
 /// Size to which SQLite shortens its write-ahead log after a large transaction, in bytes.
 const MAX_IDLE_WAL_SIZE: u64 = 16 << 20;
 
+/// Duration of a transaction from which a disk is stalled. A leader then hands over, because its heartbeats do not wait for it.
+pub(super) const STALL_TIME: Duration = Duration::from_secs(1);
+
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Durability {
     /// The job is on the disk when it is done.

@@ -1,12 +1,11 @@
 //! The texts for the health and for errors. Each names a cause and its remedy.
 
-use std::time::Duration;
-
 use distribute::NodeName;
 use distribute::error::CallError;
 
+use super::disk::STALL_TIME;
 use super::format::{Members, Position, StoreId, VoterId};
-use super::raft::MAX_ELECTION_TIMEOUT;
+use super::protocol::Leader;
 use super::rules::{List, Obstacle};
 use super::space::MIN_FREE_SIZE;
 use super::survey::Statuses;
@@ -16,9 +15,6 @@ use crate::store::sqlite::room::Purpose;
 pub(super) const SUBJECT: &str = "the replicated store";
 
 const RECOVERY: &str = "only if the files of most voters are lost for good, restore a backup";
-
-/// An election needs two syncs in a row, and starts again after its timeout.
-const MAX_SYNC_TIME: Duration = MAX_ELECTION_TIMEOUT.checked_div(4).unwrap();
 
 pub(super) fn of_creation(obstacle: &Obstacle, statuses: &Statuses) -> String {
     match obstacle {
@@ -125,12 +121,12 @@ fn of_quorum(store: StoreId, members: &Members, statuses: &Statuses) -> Option<S
         if statuses.leader(store).is_some() {
             return None;
         }
-        let is_slow = |id| status_of(id).is_some_and(|voter| voter.sync_time > MAX_SYNC_TIME);
+        let is_slow = |id| status_of(id).is_some_and(|voter| voter.sync_time > STALL_TIME);
         let slow = joined(members.voting().filter(|(id, _)| is_slow(*id)).map(|(_, name)| name));
         return Some(match slow.is_empty() {
             true => "the voters have no leader; check the network between them".to_owned(),
             false => format!(
-                "the voters have no leader, because a sync takes over {MAX_SYNC_TIME:?} on {slow}; use faster disks"
+                "the voters have no leader, because a sync takes over {STALL_TIME:?} on {slow}; use faster disks"
             ),
         });
     }

@@ -10,8 +10,9 @@ use openraft::storage::{IOFlushed, RaftLogStorage};
 use openraft::type_config::alias::{EntryOf, LogIdOf, VoteOf};
 use openraft::{LogState, RaftLogReader};
 use rusqlite::Connection;
+use tokio::time::Instant;
 
-use super::disk::{Disk, Durability};
+use super::disk::{Disk, Durability, STALL_TIME};
 use super::format::{Command, Entry, Payload, Position, Vote};
 use super::raft::{Types, log_id};
 use super::schema;
@@ -25,6 +26,9 @@ const CACHE_SIZE: u64 = 8 << 20;
 /// Size that an entry counts in addition to its update, in bytes.
 const ENTRY_OVERHEAD: u32 = 64;
 
+/// Number of syncs that follow each other in an election: two for the votes, and two for their result.
+const ELECTION_SYNCS: u32 = 4;
+
 #[derive(Clone)]
 pub(super) struct Log {
     disk: Arc<Disk>,
@@ -34,6 +38,8 @@ pub(super) struct Log {
 #[derive(Default)]
 struct Memory {
     vote: Option<Vote>,
+    /// The latest end of the election for which the vote was saved.
+    election_end: Option<Instant>,
     purged: Option<Position>,
     /// The size of each entry, by its index.
     sizes: BTreeMap<u64, u32>,
@@ -93,6 +99,12 @@ impl Log {
         Ok(Self { disk, memory: Arc::new(Mutex::new(memory)) })
     }
 
+    /// Returns whether an election may still wait for disks as slow as this one. No other election must start meanwhile.
+    /// openraft would start one after a fixed time, and so never finish any.
+    pub(super) fn is_electing(&self) -> bool {
+        lock(&self.memory).election_end.is_some_and(|end| Instant::now() < end)
+    }
+
     /// Returns the last one of the oldest entries that the log can lose, and still have `kept_size` bytes. These entries
     /// fill at most a few batches, so that their removal delays no write for long.
     pub(super) fn last_surplus(&self, kept_size: u64) -> Option<u64> {
@@ -119,10 +131,21 @@ impl Log {
         };
         let mut entries = Vec::new();
         if !uncached.is_empty() {
-            let read = self.disk.read(|connection| schema::entries(connection, uncached));
-            entries = read.await.map_err(io::Error::other)?;
+            entries = self.read(uncached).await.map_err(io::Error::other)?;
         }
         entries.into_iter().chain(cached).map(|entry| entry.into_raft().map_err(io::Error::other)).collect()
+    }
+
+    async fn read(&self, indexes: Range<u64>) -> Result<Vec<Entry>, StoreError> {
+        let wanted = indexes.clone();
+        let entries = self.disk.read(|connection| schema::entries(connection, wanted)).await?;
+        // Entries leave the memory before the disk, so only a damaged page can hide one.
+        let memory = lock(&self.memory);
+        if entries.len() < memory.sizes.range(indexes).filter(|(index, _)| !memory.cache.contains_key(index)).count() {
+            let reason = format!("{}: the log lacks an entry", self.disk.path().display());
+            return Err(self.disk.fail(StoreError::InvalidContent(reason)));
+        }
+        Ok(entries)
     }
 }
 
@@ -179,8 +202,12 @@ impl RaftLogStorage<Types> for Log {
     async fn save_vote(&mut self, vote: &VoteOf<Types>) -> io::Result<()> {
         let vote = Vote::of(vote);
         let save = move |connection: &Connection| schema::set(connection, &vote).map(|()| Vec::new());
+        let began = Instant::now();
+        lock(&self.memory).election_end = Some(began + ELECTION_SYNCS * STALL_TIME);
         self.disk.write(Durability::Synced, save).await.map_err(io::Error::other)?;
-        lock(&self.memory).vote = Some(vote);
+        let mut memory = lock(&self.memory);
+        memory.election_end = Some(began + ELECTION_SYNCS * began.elapsed().min(STALL_TIME));
+        memory.vote = Some(vote);
         Ok(())
     }
 
@@ -211,8 +238,8 @@ impl RaftLogStorage<Types> for Log {
         let start = last.map_or(0, |last| last.index + 1);
         let remove =
             move |connection: &Connection| schema::remove_entries(connection, start..u64::MAX).map(|()| Vec::new());
-        self.disk.write(Durability::Synced, remove).await.map_err(io::Error::other)?;
         lock(&self.memory).remove(start..u64::MAX);
+        self.disk.write(Durability::Synced, remove).await.map_err(io::Error::other)?;
         Ok(())
     }
 

@@ -19,7 +19,8 @@ use tokio::time::{Instant, sleep};
 
 use super::disk::Disk;
 use super::format::{Entry, StoreId, Vote, VoterId};
-use super::protocol::{RAFT, RaftCall, RaftRequest, RaftResult, Recipient, SNAPSHOT, SnapshotRequest};
+use super::log::Log;
+use super::protocol::{RAFT, RaftCall, RaftRequest, RaftResult, Recipient, Rejection, SNAPSHOT, SnapshotRequest};
 use super::raft::{Invalid, MAX_ELECTION_TIMEOUT, Peer, Types, log_id, position};
 use super::snapshot::{self, SnapshotFile};
 use super::space::Space;
@@ -43,6 +44,8 @@ pub(super) struct Contacts {
     /// The last response of each member.
     responses: Mutex<BTreeMap<VoterId, (Instant, Space)>>,
     snapshot_failure: Mutex<Option<(VoterId, String)>>,
+    /// The disk has space for only one copy of the state.
+    copy_turn: tokio::sync::Mutex<()>,
 }
 
 impl Contacts {
@@ -68,6 +71,7 @@ pub(super) struct Network {
     pub(super) node: WeakNode,
     pub(super) store: StoreId,
     pub(super) disk: Arc<Disk>,
+    pub(super) log: Log,
     pub(super) contacts: Arc<Contacts>,
 }
 
@@ -118,6 +122,9 @@ impl Client {
         request: VoteRequest<Types>,
         is_pre_vote: bool,
     ) -> Result<VoteResponse<Types>, Failure> {
+        if is_pre_vote && self.network.log.is_electing() {
+            return Err(Rejection::Electing.into());
+        }
         let transfer_from = request.leadership_transfer_from.as_ref().map(Vote::of);
         let call = RaftCall::Vote { is_pre_vote, last: position(request.last_log_id), transfer_from };
         match self.call(&request.vote, call).await? {
@@ -130,6 +137,7 @@ impl Client {
 
     /// The copy can be newer than the snapshot that openraft has asked for. The receiver then ignores some entries.
     async fn send_snapshot(&self, vote: Vote, source: SnapshotFile) -> Result<VoteOf<Types>, Failure> {
+        let turn = self.network.contacts.copy_turn.lock().await;
         let (path, applied) = match snapshot::copy(source.path()).await {
             Err(error @ StoreError::InvalidContent(_)) => return Err(self.network.disk.fail(error).into()),
             copied => copied?,
@@ -152,6 +160,7 @@ impl Client {
             }
         }
         let _ = chunks.finish();
+        drop((file, path, turn));
         Ok(response.await??.to_raft()?)
     }
 

@@ -101,6 +101,8 @@ pub(super) enum Rejection {
     NoLeader,
     #[error("its store has not adopted a list yet")]
     NotAdopted,
+    #[error("an election is under way")]
+    Electing,
     #[error(transparent)]
     Failed(StoreError),
 }
@@ -150,4 +152,19 @@ pub(super) enum RaftResult {
 pub(super) struct SnapshotRequest {
     pub(super) recipient: Recipient,
     pub(super) vote: Vote,
+}
+
+#[cfg(test)]
+mod tests {
+    use distribute::message::Shapes;
+
+    use super::super::operation::Update;
+    use super::*;
+
+    #[test]
+    fn messages_stay_compatible() {
+        let shapes =
+            Shapes::new().strict().method(STATUS).method(EXECUTE).method(RAFT).method(SNAPSHOT).message::<Update>();
+        shapes.check(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/replicated-shapes.txt")).unwrap();
+    }
 }

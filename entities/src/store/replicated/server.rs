@@ -2,7 +2,6 @@
 
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard};
-use std::time::Duration;
 
 use distribute::__companion::serve_until_drained;
 use distribute::error::RegistryError;
@@ -11,6 +10,7 @@ use distribute::{CallContext, Node};
 use tokio::sync::Notify;
 
 use super::client::Client;
+use super::disk::STALL_TIME;
 use super::format::{Members, StoreId, Vote};
 use super::protocol::{EXECUTE, Leader, RAFT, Recipient, Rejection, SNAPSHOT, STATUS, Status, VoterStatus};
 use super::rules::{Content, Report};
@@ -18,9 +18,6 @@ use super::voter::Voter;
 use crate::error::StoreError;
 use crate::store::sqlite::room::Purpose;
 use crate::{TARGET, lock};
-
-/// Duration of a transaction from which a leader hands over. Its heartbeats do not wait for its disk.
-const STALL_TIME: Duration = Duration::from_secs(1);
 
 pub(super) struct Server {
     pub(super) client: Arc<Client>,

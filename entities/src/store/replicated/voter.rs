@@ -68,7 +68,7 @@ impl Voter {
             let log = Log::load(disk.clone()).await?;
             let state = State::load(disk.clone()).await?;
             let contacts = Arc::<Contacts>::default();
-            let network = Network { node, store, disk: disk.clone(), contacts: contacts.clone() };
+            let network = Network { node, store, disk: disk.clone(), log: log.clone(), contacts: contacts.clone() };
             let raft = Raft::new(id, Arc::new(raft::config()), network, log.clone(), state.clone()).await;
             let raft = raft.map_err(|error| disk.failure().unwrap_or_else(|| unavailable(error)))?;
             Ok(Self { id, store, raft, disk: disk.clone(), log, state, contacts, window: Window::new() })
@@ -174,6 +174,7 @@ impl Voter {
             RaftCall::Append { previous, entries, committed } => {
                 self.on_append(vote, previous, entries, committed).await?
             }
+            RaftCall::Vote { is_pre_vote: true, .. } if self.log.is_electing() => return Err(Rejection::Electing),
             RaftCall::Vote { is_pre_vote, last, transfer_from } => {
                 let leadership_transfer_from = transfer_from.map(Vote::to_raft).transpose()?;
                 let request =
