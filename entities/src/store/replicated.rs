@@ -81,7 +81,7 @@ use crate::key::Key;
 /// a quorum. A write also fails with that error if its leader is lost, and may then still take effect.
 ///
 /// A node votes until it drains, even if it drops the store. Its [`Node::health`] names each wait, and each voter that
-/// is missing, behind or full, usually after a few seconds. A node without a file reports only the wait of `open`.
+/// is missing, behind or full, usually after a few seconds. A node without a file reports only why it reaches no leader.
 ///
 /// # The list
 /// A cluster has one such store. Its *list* has the names of 1, 3 or 5 nodes. A node outside its list creates no file.
@@ -107,8 +107,9 @@ use crate::key::Key;
 /// - A disk needs three times the size of the state, for the transfer of a copy. Unless a quorum also has 128 MiB of free
 ///   space, writes that add data fail with [`StoreError::Full`]. Leases, acknowledgements and deletions continue. Under a
 ///   quota that the file system does not report as its size, a full voter stops instead.
+/// - A voter that receives a copy catches up only if less than 1 GiB is written meanwhile.
 /// - One write has at most 16 MiB less 64 KiB.
-/// - An election needs a quorum whose disks sync within about 150 ms.
+/// - An election needs a quorum whose disks sync within a second.
 /// - The voters need fast paths to each other, as within one region. Each node needs a path to each voter.
 /// - Every member of the cluster can read and change the store. Guests cannot.
 #[derive(Clone)]
@@ -127,7 +128,7 @@ impl ReplicatedStore {
     ///   file of a `SqliteStore`, if this node is outside its list or a listed node already has a store.
     /// - [`StoreError::InvalidContent`] or [`StoreError::NewerFormat`] for a file that is foreign, damaged or too new.
     /// - [`StoreError::Unavailable`] if another voter or a `SqliteStore` has the file open.
-    /// - [`StoreError::Denied`] without the permission for the file, if the node stops, if it has opened the store with other
+    /// - [`StoreError::Denied`] without the permission for the file, if the node is a guest or stops, if it has opened the store with other
     ///   arguments, or if its [`max_message_size`](distribute::Config::max_message_size) is below the default.
     ///
     /// # Cancel safety

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use distribute::__companion::{Duty, Stall, report_stall};
+use distribute::__companion::{Duty, Stall, report_stall_or_outage};
 use distribute::NodeName;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout};
@@ -41,7 +41,8 @@ pub(super) struct Driver {
     retry: Retry,
     /// The number of successive rounds with a fault.
     troubled_rounds: usize,
-    stalls: BTreeMap<String, Stall>,
+    /// By their reason, and by whether the store has an outage.
+    stalls: BTreeMap<(String, bool), Stall>,
 }
 
 /// The next attempt to use the file.
@@ -203,7 +204,7 @@ impl Driver {
     /// Returns whether the voter is transferring its leadership.
     async fn maintain(&self, voter: &Voter, statuses: &Statuses) -> bool {
         voter.disk.check();
-        voter.purge_log().await;
+        voter.purge_log(statuses).await;
         if !voter.raft.is_leader() {
             return false;
         }
@@ -253,12 +254,13 @@ impl Driver {
     }
 
     fn report(&mut self, findings: Vec<String>) {
-        self.stalls.retain(|reason, _| findings.contains(reason));
+        let is_outage = self.troubled_rounds >= PATIENT_ROUNDS && self.server.client.obstacle().is_some();
+        self.stalls.retain(|(reason, was_outage), _| findings.contains(reason) && *was_outage == is_outage);
         let Some(node) = self.server.client.node.upgrade() else { return };
         for reason in findings {
-            self.stalls.entry(reason).or_insert_with_key(|reason| {
-                tracing::warn!(target: TARGET, reason, "replicated store is waiting");
-                report_stall(&node, SUBJECT, reason)
+            self.stalls.entry((reason, is_outage)).or_insert_with_key(|(reason, _)| {
+                tracing::warn!(target: TARGET, reason, is_outage, "replicated store is waiting");
+                report_stall_or_outage(&node, SUBJECT, reason, is_outage)
             });
         }
     }

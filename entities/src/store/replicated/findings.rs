@@ -14,6 +14,8 @@ use crate::store::sqlite::room::Purpose;
 
 pub(super) const SUBJECT: &str = "the replicated store";
 
+pub(super) const UNLISTED_VOTER: &str = "this node is a voter, but has no file and is not in its own list; correct the list, or deploy it to the other voters";
+
 const RECOVERY: &str = "only if the files of most voters are lost for good, restore a backup";
 
 pub(super) fn of_creation(obstacle: &Obstacle, statuses: &Statuses) -> String {
@@ -118,8 +120,11 @@ fn of_quorum(store: StoreId, members: &Members, statuses: &Statuses) -> Option<S
             let names = joined(members.voting().filter(|(id, _)| is_stalled(*id)).map(|(_, name)| name));
             return Some(format!("there is no quorum while the disks of {names} are stalled; check these disks"));
         }
-        if statuses.leader(store).is_some() {
-            return None;
+        if let Some(Leader { node, .. }) = statuses.leader(store) {
+            return statuses
+                .get(node)
+                .is_none()
+                .then(|| format!("the leader is missing, because {}", absence(node, statuses)));
         }
         let is_slow = |id| status_of(id).is_some_and(|voter| voter.sync_time > STALL_TIME);
         let slow = joined(members.voting().filter(|(id, _)| is_slow(*id)).map(|(_, name)| name));
@@ -148,7 +153,7 @@ fn of_member(
         return Some(of_failure(name.as_str(), error));
     }
     if status.report.content.id_in(store) != Some(id) {
-        let replacement = || format!("{name} has lost its file; it votes again when its new one has caught up");
+        let replacement = || format!("{name} has lost its file; it votes again when a quorum has filled its new one");
         return Some(of_candidate(store, name, statuses).unwrap_or_else(replacement));
     }
     match &status.voter {
@@ -183,13 +188,13 @@ fn of_candidate(store: StoreId, name: &NodeName, statuses: &Statuses) -> Option<
 fn absence(name: &NodeName, statuses: &Statuses) -> String {
     match statuses.0.get(name) {
         Some(Err(CallError::NoSuchMethod(_))) => {
-            format!("{name} has not opened the store with its own name in the list")
+            format!("{name} still verifies its file, or has not opened the store with its own name in the list")
         }
         Some(Err(error)) => format!("{name} does not respond ({}); start it, or correct the list", explain(error)),
         _ => format!("{name} has not responded yet"),
     }
 }
 
-fn joined<'a>(names: impl IntoIterator<Item = &'a NodeName>) -> String {
+pub(super) fn joined<'a>(names: impl IntoIterator<Item = &'a NodeName>) -> String {
     names.into_iter().map(NodeName::as_str).collect::<Vec<_>>().join(", ")
 }

@@ -5,17 +5,17 @@ use std::path::PathBuf;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use distribute::__companion::{Duty, Phase, add_duty, report_stall, runtime};
+use distribute::__companion::{Duty, Phase, add_duty, is_guest, report_stall_or_outage, runtime};
 use distribute::rpc::ServiceHandle;
 use distribute::{Config, Node};
 use tokio::sync::Mutex;
 use tokio::task::spawn_blocking;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 use super::client::Client;
 use super::driver::Driver;
 use super::file::VoterFile;
-use super::findings::{SUBJECT, is_running};
+use super::findings::{SUBJECT, UNLISTED_VOTER, is_running};
 use super::protocol::Summary;
 use super::rules::{Content, List};
 use super::server::Server;
@@ -26,8 +26,8 @@ use crate::store::sqlite::files::file_error;
 use crate::store::sqlite::stopped;
 use crate::store::users::Users;
 
-/// Time between two updates of the reason for which a node without a file waits.
-const REPORT_INTERVAL: Duration = Duration::from_secs(2);
+/// Time between two surveys of an idle node without a file.
+const WATCH_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The server of a node. A further call of `open` shares it, so that a cancelled one can be repeated.
 #[derive(Default)]
@@ -46,6 +46,9 @@ fn stopping() -> StoreError {
 }
 
 pub(super) async fn open(node: &Node, arguments: Arguments) -> Result<Arc<Client>, StoreError> {
+    if is_guest(node) {
+        return Err(StoreError::Denied("a guest cannot use a replicated store".to_owned()));
+    }
     let min_size = Config::default().max_message_size;
     if node.config().max_message_size < min_size {
         return Err(StoreError::Denied(format!(
@@ -58,7 +61,7 @@ pub(super) async fn open(node: &Node, arguments: Arguments) -> Result<Arc<Client
     let server = runtime(node).spawn(start_server(node.clone(), arguments)).await.map_err(stopped)??;
     let client = match &server {
         Some(server) => server.client.clone(),
-        None => Arc::new(Client::new(node.downgrade(), list)),
+        None => start_handle(node, list)?,
     };
     let ready = async {
         match &server {
@@ -192,19 +195,49 @@ fn is_ready(node: &Node, server: &Server, summary: &Summary) -> bool {
 async fn wait_as_handle(node: &Node, client: &Client) -> Result<(), StoreError> {
     let mut _stall = None;
     loop {
-        let mut summary = std::pin::pin!(client.summary());
-        let result = loop {
-            match timeout(REPORT_INTERVAL, &mut summary).await {
-                Ok(result) => break result,
-                Err(_) => {
-                    let reason = client.obstacle().unwrap_or_else(|| "its leader does not respond".to_owned());
-                    _stall = Some(report_stall(node, SUBJECT, &reason));
-                }
+        _stall = match client.summary().await {
+            // The next voter must not stop, because this one is missing from the quorum.
+            Ok(summary) if summary.members.voter_names().contains(node.name()) => {
+                Some(report_stall_or_outage(node, SUBJECT, UNLISTED_VOTER, false))
             }
+            Ok(_) => return Ok(()),
+            Err(error) if error.is_permanent() => return Err(error),
+            // `watch` reports it.
+            Err(_) if client.obstacle().is_some() => None,
+            Err(error) => Some(report_stall_or_outage(node, SUBJECT, &error.to_string(), true)),
         };
-        match result {
-            Err(error) if !error.is_permanent() => sleep(MIN_INTERVAL).await,
-            result => return result.map(drop),
+        sleep(WATCH_INTERVAL).await;
+    }
+}
+
+fn start_handle(node: &Node, list: List) -> Result<Arc<Client>, StoreError> {
+    let client = Arc::new(Client::new(node.downgrade(), list));
+    let closing = add_duty(node, Phase::Closing, SUBJECT).ok_or_else(stopping)?;
+    let watching = watch(Arc::downgrade(&client));
+    runtime(node).spawn(async move {
+        tokio::select! {
+            biased;
+            _ = closing.due() => {}
+            () = watching => {}
         }
+    });
+    Ok(client)
+}
+
+/// Lets the handle of a node without a file follow the voters, and report a lasting obstacle, until it is dropped.
+async fn watch(client: Weak<Client>) {
+    let mut _stall = None;
+    let mut had_obstacle = false;
+    loop {
+        sleep(WATCH_INTERVAL).await;
+        let Some(client) = client.upgrade() else { return };
+        let Some(node) = client.node.upgrade() else { return };
+        let obstacle = client.obstacle();
+        _stall = obstacle
+            .as_ref()
+            .filter(|_| had_obstacle)
+            .map(|reason| report_stall_or_outage(&node, SUBJECT, reason, true));
+        had_obstacle = obstacle.is_some();
+        client.refresh();
     }
 }

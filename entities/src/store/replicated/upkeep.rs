@@ -4,8 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use openraft::{EntryPayload, Precondition};
 
+use super::findings::{is_running, joined};
 use super::format::{Command, Members, VoterId};
 use super::rules::{Leadership, List, Step};
+use super::space::Space;
 use super::survey::Statuses;
 use super::voter::Voter;
 use crate::TARGET;
@@ -17,7 +19,7 @@ const LOG_SIZE: u64 = 32 << 20;
 /// Size of the log on a disk that is almost full, in bytes. The reserve of the file covers it.
 const MIN_LOG_SIZE: u64 = 256 << 10;
 
-/// Size up to which a leader keeps the entries for a member that responds, in bytes. Otherwise that member would need a
+/// Size up to which a leader keeps the entries for a member that runs, in bytes. Otherwise that member would need a
 /// second snapshot after a slow one.
 const MAX_LOG_SIZE: u64 = 1 << 30;
 
@@ -65,23 +67,58 @@ impl Voter {
             }
         };
         match proposed {
-            Ok(_) => tracing::info!(target: TARGET, ?step, "members of the store have changed"),
+            Ok(_) => {
+                let members = self.members();
+                let voters = joined(&members.voter_names());
+                let learners =
+                    joined(members.nodes.iter().filter(|(id, _)| !members.is_voter(**id)).map(|(_, name)| name));
+                tracing::info!(target: TARGET, voters, learners, "members of the store have changed");
+            }
             Err(error) => tracing::debug!(target: TARGET, ?step, %error, "cannot change the members of the store"),
         }
     }
 
-    pub(super) async fn purge_log(&self) {
-        let space = self.disk.space();
-        let kept_size = if space.allows(Purpose::Replacement) { LOG_SIZE } else { MIN_LOG_SIZE };
-        let mut last = self.log.last_surplus(kept_size);
-        if space.allows(Purpose::Addition)
-            && let Some(slowest) = self.progress().into_values().min()
-        {
-            last = last.min(slowest).max(self.log.last_surplus(MAX_LOG_SIZE));
-        }
-        let Some(last) = last else { return };
+    /// Returns the last entry of the slowest member that runs. While it installs a snapshot, it responds only with its status.
+    fn slowest(&self, statuses: &Statuses) -> Option<Option<u64>> {
+        let members = self.members();
+        let runs = |id| members.nodes.get(&id).is_some_and(|name| is_running(self.store, id, name, statuses));
+        let running = self.metrics().replication?.into_iter().filter(|(id, _)| *id != self.id && runs(*id));
+        running.map(|(_, matched)| matched.map(|matched| matched.index)).min()
+    }
+
+    pub(super) async fn purge_log(&self, statuses: &Statuses) {
+        let slowest = self.slowest(statuses);
+        let Some(last) = last_purged(self.disk.space(), slowest, |size| self.log.last_surplus(size)) else { return };
         // openraft purges only up to its newest snapshot, so this one serves the next call.
         let _ = self.raft.trigger().snapshot().await;
         let _ = self.raft.trigger().purge_log(last).await;
+    }
+}
+
+/// Returns the last entry that leaves the log. `slowest` is the last entry of the slowest member, if any runs.
+fn last_purged(space: Space, slowest: Option<Option<u64>>, last_surplus: impl Fn(u64) -> Option<u64>) -> Option<u64> {
+    let kept_size = if space.allows(Purpose::Replacement) { LOG_SIZE } else { MIN_LOG_SIZE };
+    let last = last_surplus(kept_size);
+    match slowest {
+        Some(slowest) if space.allows(Purpose::Addition) => last.min(slowest).max(last_surplus(MAX_LOG_SIZE)),
+        _ => last,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::space::MIN_FREE_SIZE;
+    use super::*;
+
+    #[test]
+    fn log_waits_for_a_slow_member_up_to_its_limit_and_while_the_disk_has_space() {
+        // Each entry has one byte, and the member has the first ten.
+        let kept = |size: u64, free| {
+            size - last_purged(Space::new(free, 0), Some(Some(10)), |kept| size.checked_sub(kept)).unwrap()
+        };
+        assert_eq!(kept(MAX_LOG_SIZE + 9, MIN_FREE_SIZE), MAX_LOG_SIZE - 1);
+        assert_eq!(kept(MAX_LOG_SIZE + 11, MIN_FREE_SIZE), MAX_LOG_SIZE);
+        assert_eq!(kept(MAX_LOG_SIZE, MIN_FREE_SIZE - 1), LOG_SIZE);
+        assert_eq!(kept(MAX_LOG_SIZE, MIN_FREE_SIZE / 2 - 1), MIN_LOG_SIZE);
     }
 }

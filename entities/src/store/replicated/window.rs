@@ -34,3 +34,15 @@ impl Window {
         Some(self.0.clone().acquire_many_owned(share).await.expect("a window is never closed"))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_small_swap_overtakes() {
+        assert_eq!(Window::share(&Action::Swap(Vec::new()), MAX_URGENT_SIZE), 0);
+        assert!(Window::share(&Action::Swap(Vec::new()), MAX_URGENT_SIZE + 1) > 0);
+        assert!(Window::share(&Action::Save(Vec::new()), 1) > 0);
+    }
+}

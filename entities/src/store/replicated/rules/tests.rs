@@ -24,7 +24,7 @@ struct ModelStore {
     members: Members,
     is_adopted: bool,
     is_from_plain: bool,
-    /// The ids that have received the state, including those of lost files.
+    /// The ids that have received the state, even if their file is lost.
     caught_up: BTreeSet<VoterId>,
     /// The ids to which a request was sent.
     invited: BTreeSet<VoterId>,
