@@ -1,17 +1,16 @@
 //! Faults of voters and of their network.
 
 use std::fs;
-use std::path::PathBuf;
 
 use distribute::sim::Conditions;
+use distribute_entities::StoreError;
 use distribute_entities::store::{Change, Store};
-use distribute_entities::{Key, StoreError};
 use kit::{World, ip, millis, print_measurement, secs};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
 use crate::load::Load;
-use crate::site::{CLIENT, KIND, Mode, Site, VOTERS, claim_shards, connect, get, put, save};
+use crate::site::{CLIENT, KIND, Mode, Site, VOTERS, claim_shards, get, put, save};
 
 #[derive(Clone, Copy, Debug)]
 enum Fault {
@@ -70,6 +69,7 @@ async fn follower_that_is_cut_off_starts_no_election() {
     let before = site.leader().await;
     site.world.network.cut(ip(before.1), ip(site.follower().await));
     site.await_stall(before.1, "a voter is missing").await;
+    assert!(!site.has_outage(before.1));
     site.world.network.heal_all();
     site.settle().await;
     assert_eq!(site.leader().await, before);
@@ -116,6 +116,7 @@ async fn operations_fail_without_a_quorum_and_name_the_missing_voters() {
     assert!(began.elapsed() <= secs(10));
     assert!(matches!(&error, StoreError::Unavailable(reason) if reason.contains("no quorum without")), "{error}");
     site.await_stall(leader, "no quorum without").await;
+    assert!(site.has_outage(leader));
     site.start_all(&followers[..1], &VOTERS, Mode::OpenExisting).await;
     assert_eq!(get(&store, "a").await.unwrap(), "first");
 }
@@ -167,130 +168,5 @@ async fn voter_from_an_old_disk_image_catches_up() {
     site.stop(&[follower]).await;
     fs::copy(&image, site.path(follower)).unwrap();
     site.start_all(&[follower], &VOTERS, Mode::OpenExisting).await;
-    site.assert_equal_states(&VOTERS).await;
-}
-
-/// Changes a file, and keeps the checksum of the row.
-fn damage(site: &Site, host: u8, table: &str, change: &str) {
-    let connection = connect(&site.path(host));
-    let checksum: i64 = connection.query_row(&format!("SELECT checksum FROM {table}"), [], |row| row.get(0)).unwrap();
-    let flags = rusqlite::functions::FunctionFlags::SQLITE_DETERMINISTIC;
-    connection.create_scalar_function("row_checksum", -1, flags, move |_| Ok(checksum)).unwrap();
-    assert_eq!(connection.execute(&format!("UPDATE {table} SET {change}"), []), Ok(1));
-}
-
-#[tokio::test(start_paused = true)]
-async fn voter_with_a_damaged_row_stops_and_changes_no_result() {
-    let damages = [
-        ("distribute_entities_states", "state = x'03'"),
-        ("distribute_entities_states", "sequence = 65"),
-        ("distribute_entities_rows", "version = 3"),
-    ];
-    for ((table, change), is_leader) in damages.into_iter().flat_map(|damage| [(damage, true), (damage, false)]) {
-        let mut site = Site::new().await;
-        let store = site.store(CLIENT);
-        put(&store, &format!("shard/{:04}", Key::from("a").shard()), "").await;
-        save(&store, "a", 1, 1).await.unwrap();
-        site.assert_equal_states(&VOTERS).await;
-        let host = if is_leader { site.leader().await.1 } else { site.follower().await };
-        damage(&site, host, table, change);
-        assert_eq!(store.load(KIND, &["a".into()]).await.unwrap(), [Some(vec![1].into())]);
-        // The leader stops while it applies the first attempt.
-        if save(&store, "a", 2, 1).await.is_err() {
-            save(&store, "a", 2, 1).await.unwrap();
-        }
-        assert_eq!(store.load(KIND, &["a".into()]).await.unwrap(), [Some(vec![2].into())]);
-        site.await_stall(host, "wrong checksum").await;
-        site.await_stall(host % 3 + 1, "delete its files").await;
-        site.stop(&[host]).await;
-        site.wipe(host);
-        site.start_all(&[host], &VOTERS, Mode::OpenExisting).await;
-        site.assert_equal_states(&VOTERS).await;
-    }
-}
-
-#[tokio::test(start_paused = true)]
-async fn first_write_of_an_idle_handle_succeeds_after_its_leader_has_gone() {
-    for is_crash in [false, true] {
-        let mut site = Site::new().await;
-        let (_, leader) = site.leader().await;
-        if is_crash {
-            site.crash(&[leader]).await;
-            sleep(secs(15)).await;
-        } else {
-            site.stop(&[leader]).await;
-        }
-        let change = Change { name: "a".to_owned(), version: 0, value: Some("".into()) };
-        assert_eq!(site.store(CLIENT).swap(KIND, &[change]).await, Ok(vec![true]));
-    }
-}
-
-#[tokio::test(start_paused = true)]
-async fn voter_whose_files_are_deleted_stops_and_creates_none() {
-    let site = Site::new().await;
-    let load = Load::start(site.store(CLIENT));
-    let (_, leader) = site.leader().await;
-    site.wipe(leader);
-    site.await_stall(leader, "cannot use its file").await;
-    sleep(secs(30)).await;
-    assert!(!site.path(leader).exists());
-    load.finish().await;
-}
-
-/// Keeps the syncs of a host waiting until it is dropped. Its tests run in real time, because virtual time waits for each
-/// transaction.
-struct Stall(PathBuf);
-
-impl Stall {
-    fn new(site: &Site, host: u8) -> Self {
-        let path = site.directory(host).join("stall");
-        fs::write(&path, "").unwrap();
-        Self(path)
-    }
-}
-
-impl Drop for Stall {
-    fn drop(&mut self) {
-        fs::remove_file(&self.0).unwrap();
-    }
-}
-
-#[tokio::test]
-#[ignore = "needs power_cut.c"]
-async fn leader_with_a_stalled_disk_hands_over() {
-    let site = Site::new().await;
-    let (_, leader) = site.leader().await;
-    let stall = Stall::new(&site, leader);
-    let began = Instant::now();
-    put(&site.store(CLIENT), "a", "first").await;
-    assert!(began.elapsed() < secs(5));
-    assert_ne!(site.leader().await.1, leader);
-    drop(stall);
-    site.assert_equal_states(&VOTERS).await;
-}
-
-#[tokio::test]
-#[ignore = "needs power_cut.c"]
-async fn health_names_the_stalled_disks_of_a_quorum() {
-    let site = Site::new().await;
-    let (_, leader) = site.leader().await;
-    let followers = VOTERS.into_iter().filter(|host| *host != leader);
-    let stalls: Vec<_> = followers.map(|host| Stall::new(&site, host)).collect();
-    let load = Load::start(site.store(CLIENT));
-    site.await_stall(leader, "are stalled; check these disks").await;
-    drop(stalls);
-    load.finish().await;
-}
-
-#[tokio::test]
-async fn leader_whose_file_is_locked_stops_and_returns() {
-    let site = Site::new().await;
-    let (_, leader) = site.leader().await;
-    let blocker = connect(&site.path(leader));
-    blocker.busy_timeout(secs(60)).unwrap();
-    blocker.execute_batch("BEGIN IMMEDIATE").unwrap();
-    put(&site.store(CLIENT), "a", "first").await;
-    site.await_stall(leader, "locked").await;
-    drop(blocker);
     site.assert_equal_states(&VOTERS).await;
 }

@@ -1,8 +1,10 @@
 //! `ReplicatedStore` on whole nodes. The network is in memory, and the files are real.
 
+mod disks;
 mod faults;
 mod files;
 mod full_disk;
+mod handles;
 #[cfg(feature = "search")]
 mod history;
 mod hosts;
@@ -10,6 +12,7 @@ mod load;
 mod operations;
 #[cfg(feature = "search")]
 mod random;
+mod released;
 mod site;
 mod snapshots;
 mod tasks;

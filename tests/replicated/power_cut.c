@@ -1,5 +1,6 @@
 // Keeps a copy of each file `store.db*` as of its last sync, with the suffix `.synced`. A file `off` in the same directory
-// stops that, as a power cut would, and a file `stall` there lets each sync wait. Load it with LD_PRELOAD.
+// stops that, as a power cut would, and a file `stall` there lets each sync wait. With a file `slow`, each sync takes a
+// millisecond for each of its bytes. Load it with LD_PRELOAD.
 #define _GNU_SOURCE
 #include <fcntl.h>
 #include <limits.h>
@@ -10,10 +11,16 @@
 #include <sys/syscall.h>
 #include <unistd.h>
 
-static int has_neighbour(const char *path, const char *name) {
+// Returns -1 if the file is missing.
+static off_t size_of_neighbour(const char *path, const char *name) {
     char neighbour[PATH_MAX + 8];
     snprintf(neighbour, sizeof neighbour, "%.*s/%s", (int)(strrchr(path, '/') - path), path, name);
-    return access(neighbour, F_OK) == 0;
+    struct stat status;
+    return stat(neighbour, &status) == 0 ? status.st_size : -1;
+}
+
+static int has_neighbour(const char *path, const char *name) {
+    return size_of_neighbour(path, name) >= 0;
 }
 
 static int is_tracked(const char *path) {
@@ -38,6 +45,8 @@ int fsync(int file) {
     snprintf(link, sizeof link, "/proc/self/fd/%d", file);
     if (file >= MAX_FILES || readlink(link, path, sizeof path - 1) < 0 || !is_tracked(path)) return 0;
     while (has_neighbour(path, "stall")) usleep(1000);
+    off_t delay = size_of_neighbour(path, "slow");
+    if (delay > 0) usleep(1000 * delay);
     snprintf(synced, sizeof synced, "%s.synced", path);
     struct stat status;
     if (fstat(file, &status) != 0) return -1;

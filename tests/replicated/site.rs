@@ -221,6 +221,14 @@ impl Site {
         stalls.map(ToString::to_string).collect()
     }
 
+    pub(crate) fn has_outage(&self, host: u8) -> bool {
+        self.node(host)
+            .health()
+            .issues()
+            .iter()
+            .any(|issue| matches!(issue, HealthIssue::Stalled { is_outage: true, .. }))
+    }
+
     pub(crate) async fn await_stall(&self, host: u8, text: &str) {
         for _ in 0..300 {
             if self.stalls(host).iter().any(|stall| stall.contains(text)) {
@@ -265,7 +273,7 @@ pub(crate) fn connect(path: &Path) -> Connection {
     Connection::open_with_flags(path, OpenFlags::SQLITE_OPEN_READ_WRITE).unwrap()
 }
 
-fn tables(path: &Path) -> Vec<Vec<Value>> {
+pub(crate) fn tables(path: &Path) -> Vec<Vec<Value>> {
     let connection = connect(path);
     let mut rows = Vec::new();
     for table in ["rows", "states", "timers", "records"] {

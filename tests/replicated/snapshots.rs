@@ -1,6 +1,7 @@
 //! The purge of the log, and members that need a snapshot.
 
 use distribute::sim::Conditions;
+use distribute_entities::SqliteStore;
 use kit::{ip, millis, until};
 
 use crate::site::{CLIENT, Mode, Site, VOTERS, claim_shards, connect, put, save};
@@ -8,16 +9,20 @@ use crate::site::{CLIENT, Mode, Site, VOTERS, claim_shards, connect, put, save};
 const MIB: usize = 1 << 20;
 
 /// Returns the index of the first entry, and the size of the log in MiB.
-fn log(site: &Site, host: u8) -> (i64, i64) {
+pub(crate) fn log(site: &Site, host: u8) -> (i64, i64) {
     let query = "SELECT coalesce(min(position), 0), coalesce(sum(length(entry)), 0) >> 20 FROM distribute_store_log";
     connect(&site.path(host)).query_row(query, [], |row| Ok((row.get(0)?, row.get(1)?))).unwrap()
 }
 
-fn has_snapshot_file(site: &Site, host: u8) -> bool {
-    site.directory(host).join("store.db-snapshots").read_dir().is_ok_and(|mut files| files.next().is_some())
+fn snapshot_files(site: &Site, host: u8) -> usize {
+    site.directory(host).join("store.db-snapshots").read_dir().map_or(0, Iterator::count)
 }
 
-async fn write_mib(site: &Site, key: &str, count: u64) {
+fn has_snapshot_file(site: &Site, host: u8) -> bool {
+    snapshot_files(site, host) > 0
+}
+
+pub(crate) async fn write_mib(site: &Site, key: &str, count: u64) {
     for sequence in 1..=count {
         save(&site.store(CLIENT), key, sequence, MIB).await.unwrap();
     }
@@ -90,6 +95,27 @@ async fn another_list_is_adopted_after_an_added_voter_is_lost_during_its_snapsho
     site.crash(&[1, 3]).await;
     put(&site.store(2), "a", "later").await;
     site.assert_equal_states(&[2, 5]).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn leader_has_only_one_copy_of_its_state_at_a_time() {
+    const FIVE: [u8; 5] = [1, 2, 3, 4, 5];
+    let mut site = Site::empty().await;
+    let plain = SqliteStore::open(site.path(1)).await.unwrap();
+    claim_shards(&plain).await;
+    save(&plain, "state", 1, MIB).await.unwrap();
+    drop(plain);
+    site.world.network.set_conditions(Conditions::default().latency(millis(1)).bandwidth(1_000_000));
+    for host in FIVE {
+        site.start(host, &FIVE, Mode::OpenExisting).await;
+    }
+    let mut most_copies = 0;
+    let has_opened = || {
+        most_copies = most_copies.max(snapshot_files(&site, 1));
+        !site.is_waiting(1)
+    };
+    until("the store serves", has_opened).await;
+    assert_eq!(most_copies, 1);
 }
 
 #[tokio::test(start_paused = true)]

@@ -218,6 +218,7 @@ async fn creation_waits_for_each_condition_and_names_it() {
     site.stop(&[3]).await;
     site.start(3, &VOTERS, Mode::OpenExisting).await;
     site.await_stall(1, "n@10.0.0.3:4370 has called `open_existing`").await;
+    assert!(site.has_outage(1) && site.has_outage(CLIENT));
     assert_still_waiting(&site, &ALL).await;
     site.stop(&[3]).await;
     site.start_all(&[3], &VOTERS, Mode::Open).await;
