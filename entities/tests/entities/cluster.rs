@@ -11,6 +11,7 @@ use distribute_entities::store::{Fault, Store, Write};
 use distribute_entities::{Entities, Hosting, Key, MemoryStore, RemoteStore};
 use kit::{ip, millis, secs, until};
 
+use crate::any_store::AnyStore;
 use crate::log::{Log, Probe};
 
 pub(crate) const KIND: &str = "test.log";
@@ -33,6 +34,9 @@ pub(crate) struct Cluster {
     pub(crate) store: MemoryStore,
     /// The handle that the seed serves, if the hosts use it through the network.
     pub(crate) served: Option<MemoryStore>,
+    /// They replace `store`.
+    #[cfg(feature = "replicated")]
+    pub(crate) voters: Option<crate::voters::Voters>,
     pub(crate) probe: Probe,
     pub(crate) settings: fn(Hosting) -> Hosting,
 }
@@ -59,7 +63,18 @@ impl Cluster {
         let seed = Node::builder(format!("seed@{}", ip(number))).cookie(cookie.clone()).network(&host);
         let seed = seed.start().await.unwrap();
         let logs = Entities::new(&seed);
-        Self { network, cookie, seed, logs, store, served: None, probe: Probe::default(), settings: eager }
+        Self {
+            network,
+            cookie,
+            seed,
+            logs,
+            store,
+            served: None,
+            #[cfg(feature = "replicated")]
+            voters: None,
+            probe: Probe::default(),
+            settings: eager,
+        }
     }
 
     /// Lets the hosts use the store through the seed, so that faults of the network also affect the store.
@@ -67,6 +82,29 @@ impl Cluster {
         let served = self.store.connect();
         RemoteStore::serve(&self.seed, served.clone()).await.unwrap();
         Self { served: Some(served), ..self }
+    }
+
+    #[cfg(feature = "replicated")]
+    pub(crate) async fn with_voters(self) -> Self {
+        Self { voters: Some(crate::voters::Voters::start(&self).await), ..self }
+    }
+
+    /// Returns the store for a host whose handle for faults is `own`.
+    #[cfg_attr(not(feature = "replicated"), allow(clippy::unused_async))]
+    pub(crate) async fn store_for(&self, node: &Node, own: &MemoryStore) -> AnyStore {
+        #[cfg(feature = "replicated")]
+        if let Some(voters) = &self.voters {
+            return AnyStore::Replicated(voters.connect(node).await);
+        }
+        match self.served {
+            Some(_) if node.name() != self.seed.name() => AnyStore::Remote(RemoteStore::new(node, self.seed.name())),
+            _ => AnyStore::Memory(own.clone()),
+        }
+    }
+
+    /// Returns a handle without faults, also of a replicated store.
+    pub(crate) async fn reader(&self) -> AnyStore {
+        self.store_for(&self.seed, &self.store).await
     }
 
     /// Starts a node that hosts nothing.
@@ -80,10 +118,7 @@ impl Cluster {
     pub(crate) async fn host(&self, number: u8) -> Host {
         let (node, store) = (self.node(number).await, self.store.connect());
         let logs = Entities::new(&node);
-        let hosting = match self.served {
-            Some(_) => logs.host(RemoteStore::new(&node, self.seed.name())),
-            None => logs.host(store.clone()),
-        };
+        let hosting = logs.host(self.store_for(&node, &store).await);
         (self.settings)(hosting.shared(self.probe.clone())).await.unwrap();
         Host { node, ip: ip(number), logs, store }
     }
@@ -115,7 +150,7 @@ impl Cluster {
     }
 
     pub(crate) async fn stored_bytes(&self, key: &str) -> Option<Bytes> {
-        self.store.load(KIND, &[key.into()]).await.unwrap().remove(0)
+        self.reader().await.load(KIND, &[key.into()]).await.unwrap().remove(0)
     }
 
     pub(crate) async fn stored(&self, key: &str) -> Option<Vec<u64>> {

@@ -1,6 +1,7 @@
 //! Tests of whole nodes: on the in-memory network in virtual time, and as processes.
 
 mod alarm;
+mod any_store;
 mod busy;
 mod calls;
 mod clients;
@@ -31,5 +32,7 @@ mod transfers;
 mod types;
 mod uncertain_saves;
 mod versions;
+#[cfg(feature = "replicated")]
+mod voters;
 mod warnings;
 mod watches;

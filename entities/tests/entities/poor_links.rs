@@ -378,6 +378,25 @@ impl Chain {
         self.plain_calls().await
     }
 
+    #[cfg(feature = "replicated")]
+    async fn replicated_store(&self) -> Outcome {
+        use distribute_entities::ReplicatedStore;
+        use distribute_entities::store::Change;
+
+        // Voters need fast paths to each other.
+        let voting = if self.link == Link::LongRoundTrips { &self.servers[..1] } else { &self.servers[..] };
+        let directory = tempfile::tempdir()?;
+        let open = |node| {
+            ReplicatedStore::open(node, directory.path().join(Node::name(node).host()), voting.iter().map(Node::name))
+        };
+        futures_util::future::try_join_all(voting.iter().map(open)).await?;
+        let store = open(&self.shop).await?;
+        let change = Change { name: "a".to_owned(), version: 0, value: Some(vec![0; 3000].into()) };
+        assert_eq!(store.swap(KIND, &[change]).await?, [true]);
+        assert_eq!(store.rows(KIND, "a").await?.len(), 1);
+        Ok(())
+    }
+
     async fn served_store(&self) -> Outcome {
         assert_eq!(RemoteStore::new(&self.shop, self.servers[0].name()).rows(KIND, "shard/").await?.len(), 1024);
         Ok(())
@@ -389,7 +408,8 @@ async fn check(link: Link) {
     chain.plain_calls().await.expect("the oracle succeeds");
     let mut failures = Vec::new();
     macro_rules! rows {
-        ($($row:ident),*) => {$(
+        ($($(#[$condition:meta])? $row:ident),*) => {$(
+            $(#[$condition])?
             match timeout(5 * GENEROUS, chain.$row()).await {
                 Ok(Ok(())) => {}
                 failure => failures.push(format!("{}: {failure:?}", stringify!($row))),
@@ -415,7 +435,9 @@ async fn check(link: Link) {
         elections,
         other_store_is_noticed,
         call_and_departure_of_a_neighbour,
-        name_of_the_node_is_defended
+        name_of_the_node_is_defended,
+        #[cfg(feature = "replicated")]
+        replicated_store
     );
     assert_eq!(failures, [""; 0]);
 }

@@ -156,7 +156,7 @@ pub(crate) async fn records(store: &impl Store, kind: &str, word: &str) -> Vec<R
 }
 
 async fn stored_chunks(cluster: &Cluster) -> usize {
-    records(&cluster.store, KIND, " messages ").await.len()
+    records(&cluster.reader().await, KIND, " messages ").await.len()
 }
 
 /// Gives the next saves with records these faults. The last one stays.

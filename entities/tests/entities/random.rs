@@ -40,16 +40,13 @@ pub(crate) fn inject(store: &MemoryStore, share: f64, seed: u64) {
 /// Counts of the events of all runs.
 type Counts = BTreeMap<&'static str, u64>;
 
-async fn run(seed: u64, counts: &mut Counts) {
+async fn run(seed: u64, with_store: impl AsyncFn(Cluster, u64) -> Cluster, counts: &mut Counts) {
     let (mut random, network) = (Rng::with_seed(seed), Network::new(seed));
     network.relay_around_cuts();
     if random.bool() {
         network.report_closed_ports();
     }
-    let mut cluster = Cluster::on(network, MemoryStore::new(), SEED).await;
-    if seed % 2 == 1 {
-        cluster = cluster.with_served_store().await;
-    }
+    let mut cluster = with_store(Cluster::on(network, MemoryStore::new(), SEED).await, seed).await;
     cluster.settings = |hosting| hosting.balance_delay(secs(1)).max_moves(256).idle_timeout(secs(2));
     let (mut hosts, mut load) = (cluster.hosts(3).await, Load::new(6, millis(250)));
     load.method_time = millis(100);
@@ -63,6 +60,10 @@ async fn run(seed: u64, counts: &mut Counts) {
     let mut count = |event, number| *counts.entry(event).or_default() += number;
     let mut next_number = 4;
     for _ in 0..4 {
+        #[cfg(feature = "replicated")]
+        if let Some(voters) = &mut cluster.voters {
+            count(voters.disturb(&mut random).await, 1);
+        }
         let at = random.usize(..hosts.len());
         let (host, duration) = (&hosts[at], millis(random.u64(500..12_000)));
         let store = cluster.served.clone().unwrap_or_else(|| host.store.clone());
@@ -95,6 +96,10 @@ async fn run(seed: u64, counts: &mut Counts) {
             cluster.network.thaw(host.ip);
             host.store.clear_faults();
         }
+        #[cfg(feature = "replicated")]
+        if let Some(voters) = &mut cluster.voters {
+            voters.repair().await;
+        }
         if hosts.len() < 3 {
             hosts.push(cluster.host(next_number).await);
             load.add_caller(&hosts[2].logs, random.u64(..));
@@ -125,17 +130,30 @@ async fn run(seed: u64, counts: &mut Counts) {
     }
 }
 
-#[test]
-fn histories_under_random_faults_are_linearizable() {
+/// Returns the number of runs, and their counts.
+fn search(with_store: impl AsyncFn(Cluster, u64) -> Cluster) -> (usize, Counts) {
     let (seeds, mut counts) = (kit::test_env::seeds(0..4), Counts::new());
     for seed in seeds.clone() {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build().unwrap();
-        let run = std::panic::AssertUnwindSafe(|| runtime.block_on(run(seed, &mut counts)));
+        let run = std::panic::AssertUnwindSafe(|| runtime.block_on(run(seed, &with_store, &mut counts)));
         assert!(std::panic::catch_unwind(run).is_ok(), "failed with SEED={seed}");
     }
     println!("seeds {seeds:?}: {counts:?}");
     assert!(counts["acknowledged changes"] > 0 && counts["reads"] > 0 && counts["timers"] > 0);
-    if seeds.count() >= 100 {
+    (seeds.count(), counts)
+}
+
+#[test]
+fn histories_under_random_faults_are_linearizable() {
+    let (runs, counts) =
+        search(async |cluster, seed| if seed % 2 == 1 { cluster.with_served_store().await } else { cluster });
+    if runs >= 100 {
         assert!(counts.len() == 14 && counts.values().all(|count| *count > 0), "an event never occurred: {counts:?}");
     }
+}
+
+#[cfg(feature = "replicated")]
+#[test]
+fn histories_on_a_replicated_store_are_linearizable() {
+    search(async |cluster, _| cluster.with_voters().await);
 }

@@ -1,5 +1,8 @@
 //! Processes that move money between entities through a queue, while they are killed and frozen.
 
+#[cfg(feature = "replicated")]
+mod voters;
+
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -70,6 +73,11 @@ async fn child() {
     let node = Node::builder(format!("{role}@127.0.0.1:0")).cookie(Cookie::load(cookie).unwrap());
     let node = node.join(seed).start().await.unwrap();
     node.ready().await.unwrap();
+    #[cfg(feature = "replicated")]
+    if role != "worker" && store.contains(',') {
+        host(&node, role, voters::connect(&node, store).await).await;
+        return run_child(node).await;
+    }
     if role == "worker" {
         let accounts = Entities::<Account>::new(&node);
         tokio::spawn(Queues::new(&node).consumer(TRANSFERS, "credits").concurrency(2).run(async move |job| {
@@ -98,19 +106,26 @@ pub(crate) struct Bank {
 
 impl Bank {
     pub(crate) async fn start(store: String) -> Self {
+        let mut bank = Self::without_processes(store).await;
+        bank.open().await;
+        bank
+    }
+
+    async fn without_processes(store: String) -> Self {
         let directory = tempfile::tempdir().unwrap();
         let cookie = Cookie::load_or_generate(directory.path().join("cookie")).unwrap();
         let node = Node::builder("test@127.0.0.1:0").cookie(cookie).start().await.unwrap();
-        let mut bank =
-            Self { directory, node, store, processes: Vec::new(), transfers: Events::new(), callers: JoinSet::new() };
-        bank.start_each_role();
-        bank.start_each_role();
+        Self { directory, node, store, processes: Vec::new(), transfers: Events::new(), callers: JoinSet::new() }
+    }
+
+    async fn open(&mut self) {
+        self.start_each_role();
+        self.start_each_role();
         let next = Arc::new(AtomicU64::new(1));
         for _ in 0..4 {
-            bank.callers.spawn(transfer(Entities::new(&bank.node), next.clone(), bank.transfers.clone()));
+            self.callers.spawn(transfer(Entities::new(&self.node), next.clone(), self.transfers.clone()));
         }
-        bank.progress().await;
-        bank
+        self.progress().await;
     }
 
     fn start_each_role(&mut self) {

@@ -134,8 +134,9 @@ impl Run {
         self.next_number += 1;
         let member = Member::start(&self.cluster, self.next_number).await;
         if at < 3 {
-            member.queues.host(member.store.clone()).balance_delay(secs(1)).max_moves(256).await.unwrap();
-            let counters = Entities::<Counter>::new(&member.node).host(member.store.clone());
+            let store = self.cluster.store_for(&member.node, &member.store).await;
+            member.queues.host(store.clone()).balance_delay(secs(1)).max_moves(256).await.unwrap();
+            let counters = Entities::<Counter>::new(&member.node).host(store);
             counters.balance_delay(secs(1)).max_moves(256).save_every(secs(3)).await.unwrap();
         }
         for (name, events) in CONSUMERS.into_iter().zip(self.events.clone()).filter(|_| at > 0) {
@@ -185,6 +186,10 @@ impl Run {
             cluster.network.thaw(ip(member.number));
             member.store.clear_faults();
         }
+        #[cfg(feature = "replicated")]
+        if let Some(voters) = &mut cluster.voters {
+            voters.repair().await;
+        }
         if members.len() < 4 {
             self.start_member(at).await;
         }
@@ -207,8 +212,9 @@ impl Run {
             );
             sends.extend((0..total).map(|number| (Sent { sender, number }, Effect::Done)));
         }
+        let store = self.cluster.reader().await;
         let emptied = async {
-            while !records(&self.cluster.store, Counter::TAG, "").await.is_empty() {
+            while !records(&store, Counter::TAG, "").await.is_empty() {
                 sleep(secs(1)).await;
             }
         };
@@ -230,18 +236,20 @@ async fn handle(job: Job<Sent>, worker: Worker, events: Events<Event>) -> Result
     Ok(())
 }
 
-async fn search(seed: u64, counts: &mut BTreeMap<&'static str, usize>) {
+/// Counts of the events of all runs.
+type Counts = BTreeMap<&'static str, usize>;
+
+async fn run(seed: u64, prepare: impl AsyncFn(Cluster, u64) -> (Cluster, Faults), counts: &mut Counts) {
     let mut random = Rng::with_seed(seed);
     let network = Network::new(seed);
     network.relay_around_cuts();
     if random.bool() {
         network.report_closed_ports();
     }
-    let cluster = Cluster::on(network, MemoryStore::new(), SEED).await;
+    let (cluster, faults) = prepare(Cluster::on(network, MemoryStore::new(), SEED).await, seed).await;
     let queues = Queues::new(&cluster.seed);
     let senders =
         Senders { node: cluster.seed.clone(), sends: Events::new(), stored_at: Events::new(), is_over: Arc::default() };
-    let faults = [Faults::None, Faults::Crashes, Faults::All, Faults::All, Faults::Crashes][seed as usize % 5];
     let events = [Events::new(), Events::new()];
     let mut run = Run { cluster, random: random.fork(), faults, members: Vec::new(), next_number: 0, events };
     for at in 0..4 {
@@ -259,6 +267,10 @@ async fn search(seed: u64, counts: &mut BTreeMap<&'static str, usize>) {
     tasks.spawn(senders.clone().send_through_outbox(faults, random.fork()));
     let mut count = |event, number| *counts.entry(event).or_default() += number;
     for _ in 0..4 {
+        #[cfg(feature = "replicated")]
+        if let Some(voters) = &mut run.cluster.voters {
+            count(voters.disturb(&mut random).await, 1);
+        }
         count(run.disturb().await, 1);
     }
     senders.is_over.store(true, Ordering::Relaxed);
@@ -286,18 +298,31 @@ async fn search(seed: u64, counts: &mut BTreeMap<&'static str, usize>) {
     }
 }
 
-#[test]
-fn queues_keep_their_guarantees_under_random_faults() {
+/// Returns the number of runs, and their counts.
+fn search(prepare: impl AsyncFn(Cluster, u64) -> (Cluster, Faults)) -> (usize, Counts) {
     let seeds = kit::test_env::seeds(0..3);
-    let mut counts = BTreeMap::new();
+    let mut counts = Counts::new();
     for seed in seeds.clone() {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build().unwrap();
-        let run = std::panic::AssertUnwindSafe(|| runtime.block_on(search(seed, &mut counts)));
+        let run = std::panic::AssertUnwindSafe(|| runtime.block_on(run(seed, &prepare, &mut counts)));
         assert!(std::panic::catch_unwind(run).is_ok(), "failed with SEED={seed}");
     }
     println!("seeds {seeds:?}: {counts:?}");
     assert!(counts["confirmed"] > 0);
-    if seeds.count() >= 30 {
+    (seeds.count(), counts)
+}
+
+#[test]
+fn queues_keep_their_guarantees_under_random_faults() {
+    let faults = [Faults::None, Faults::Crashes, Faults::All, Faults::All, Faults::Crashes];
+    let (runs, counts) = search(async |cluster, seed| (cluster, faults[seed as usize % 5]));
+    if runs >= 30 {
         assert!(counts.len() == 10 && counts.values().all(|count| *count > 0), "an event never occurred: {counts:?}");
     }
+}
+
+#[cfg(feature = "replicated")]
+#[test]
+fn queues_on_a_replicated_store_keep_their_guarantees() {
+    search(async |cluster, _| (cluster.with_voters().await, Faults::All));
 }

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 
 use distribute::{Effect, Message};
 use distribute_entities::store::Store;
-use distribute_entities::{Entities, Key, RemoteStore};
+use distribute_entities::{Entities, Key};
 use fastrand::Rng;
 use kit::{millis, secs};
 use tokio::task::JoinHandle;
@@ -48,10 +48,7 @@ impl Alarms {
     }
 
     pub(super) async fn add_host(&self, cluster: &Cluster, host: &Host) {
-        let hosting = match cluster.served {
-            Some(_) => self.world.host(&host.node, RemoteStore::new(&host.node, cluster.seed.name())),
-            None => self.world.host(&host.node, host.store.clone()),
-        };
+        let hosting = self.world.host(&host.node, cluster.store_for(&host.node, &host.store).await);
         (cluster.settings)(hosting).await.unwrap();
     }
 
@@ -65,10 +62,11 @@ impl Alarms {
         assert!(self.world.runs("early").is_empty());
 
         let runs = self.world.runs("ring");
+        let store = cluster.reader().await;
         let mut rung = Vec::new();
         for key in (0..KEYS).map(|key| Key::from(key.to_string())) {
             rung.extend(Entities::<Alarm>::new(&cluster.seed).get(&key).rung().await.unwrap());
-            assert_eq!(cluster.store.load_timed(Alarm::TAG, &[key]).await.unwrap()[0].due, None);
+            assert_eq!(store.load_timed(Alarm::TAG, &[key]).await.unwrap()[0].due, None);
         }
         assert_eq!(self.world.runs("ring"), runs, "a timer has waited for a call");
         for (id, expected) in &*self.expected.lock().unwrap() {
