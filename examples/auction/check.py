@@ -24,9 +24,9 @@ class Host:
 
 
 class Voter:
-    def __init__(self, site, name, *options):
+    def __init__(self, command, name, is_first_start=False):
         self.name = name
-        self.process = start(*site, "--name", name, *options)
+        self.process = start("env", f"NODE_NAME={name}", f"FIRST_START={str(is_first_start).lower()}", *command)
 
     def await_start(self):
         self.url = self.process.stdout.readline().split()[2]
@@ -104,7 +104,12 @@ class Load:
         print(f"{len(stored)} auctions have closed, with all {len(self.acknowledged)} acknowledged and {len(self.seen)} seen bids")
 
 
-def check_load(site):
+def site_on(program, data):
+    return [program, "--data", data, "--port", "0"]
+
+
+def check_load(program, data):
+    site = site_on(program, data)
     hosts = []
     for _ in range(3):
         hosts.append(Host(site, hosts))
@@ -126,11 +131,11 @@ def free_port():
         return probe.getsockname()[1]
 
 
-def check_voters(site):
+def check_voters(program, data):
     """Each fault reaches the leader, because that keeps leading until it is its turn."""
     names = [f"{local}@127.0.0.1:{free_port()}" for local in "abc"]
-    site = [*site, "--voters", ",".join(names)]
-    starting = [Voter(site, name, "--first-start") for name in names]
+    site = ["env", f"VOTERS={','.join(names)}", f"DATA_DIR={data}", "HTTP_ADDRESS=127.0.0.1:0", program]
+    starting = [Voter(site, name, is_first_start=True) for name in names]
     voters = [voter.await_start() for voter in starting]
     load = Load(voters)
     for voter in voters:
@@ -143,7 +148,7 @@ def check_voters(site):
         load.progress()
         voters[at].process.kill()
         voters[at].process.wait()
-        shutil.rmtree(pathlib.Path(site[site.index("--data") + 1], name.split("@")[0]))
+        shutil.rmtree(pathlib.Path(data, name.split("@")[0]))
         load.progress()
         voters[at] = Voter(site, name).await_start()
         print(f"killed {name}, deleted its files, and restarted it", flush=True)
@@ -161,9 +166,9 @@ def check_voters(site):
     print("all auctions have survived the loss of all processes")
 
 
-def check_browser(site, picture=None):
+def check_browser(program, data, picture=None):
     driver = start_driver()
-    launcher = start(*site)
+    launcher = start(*site_on(program, data))
     urls = [launcher.stdout.readline().split()[2] for _ in range(3)]
 
     markup = "<b>Teapot</b> & cups"
@@ -196,7 +201,7 @@ def main():
     if len(sys.argv) < 3 or sys.argv[2] not in checks:
         sys.exit(__doc__)
     with tempfile.TemporaryDirectory() as data, cleanup:
-        checks[sys.argv[2]]([sys.argv[1], "--data", data, "--port", "0"], *sys.argv[3:])
+        checks[sys.argv[2]](sys.argv[1], data, *sys.argv[3:])
 
 
 if __name__ == "__main__":

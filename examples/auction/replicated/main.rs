@@ -1,14 +1,24 @@
 //! The auction site on a replicated store. `cargo run -p replicated-auction` starts three processes with a file each, and
-//! prints their addresses. The README of the auction explains the code.
+//! prints their addresses. With the arguments `backup FILE TARGET`, it only copies the file of a voter.
+//!
+//! Environment variables:
+//!
+//! - `NODE_NAME`: runs only this node, until SIGTERM.
+//! - `VOTERS`: names, separated by commas. The default has `a`, `b` and `c` on the ports 4371 to 4373 of 127.0.0.1.
+//! - `FIRST_START`: `true` lets the node create an empty store.
+//! - `HTTP_ADDRESS`: the default is `127.0.0.1:8081`. Further processes take the next ports, unless the port is 0.
+//! - `STORE_FILE` and `COOKIE_FILE`: by default, both are created below `DATA_DIR`, which is `replicated-auction-data`.
 
 #[path = "../src/auction.rs"]
 mod auction;
 #[path = "../src/http.rs"]
 mod http;
+#[path = "../../gateway/src/settings.rs"]
+mod settings;
 #[path = "../../common/stop.rs"]
 mod stop;
 
-use std::net::Ipv4Addr;
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::{ExitCode, Stdio};
 
@@ -21,21 +31,15 @@ use tokio::process::Command;
 use tracing_subscriber::filter::{LevelFilter, Targets};
 use tracing_subscriber::prelude::*;
 
-const VOTERS: &str = "a@127.0.0.1:4371,b@127.0.0.1:4372,c@127.0.0.1:4373";
+const LOCAL_VOTERS: [&str; 3] = ["a@127.0.0.1:4371", "b@127.0.0.1:4372", "c@127.0.0.1:4373"];
 
-const HELP: &str = "options:
-  --data DIRECTORY  place of the cookie, and of a directory for each voter; default replicated-auction-data
-  --port PORT       first port for HTTP on 127.0.0.1, or 0 for any; default 8081
-  --voters NAMES    separated by commas; default a, b and c on the ports 4371 to 4373 of 127.0.0.1
-  --name NAME       runs one node until SIGTERM or the end of its input
-  --first-start     lets that node create an empty store";
+/// The argument of the processes that `start_voters` starts. They end with their input.
+const CHILD: &str = "--child";
 
-struct Options {
+struct Site {
+    voters: Vec<NodeName>,
     data: PathBuf,
-    port: u16,
-    voters: String,
-    name: Option<NodeName>,
-    is_first_start: bool,
+    address: SocketAddr,
 }
 
 #[tokio::main]
@@ -47,77 +51,94 @@ async fn main() -> ExitCode {
         .with(filter)
         .init();
     let Err(error) = run().await else { return ExitCode::SUCCESS };
-    eprintln!("error: {error}");
+    eprintln!("error: {}", settings::explain(&*error));
     ExitCode::FAILURE
 }
 
 async fn run() -> Result<(), BoxError> {
-    let mut arguments = pico_args::Arguments::from_env();
-    if arguments.contains("--help") {
-        println!("{HELP}");
-        return Ok(());
+    let arguments: Vec<_> = std::env::args_os().skip(1).collect();
+    match &arguments[..] {
+        [] => {}
+        [argument] if argument == CHILD => {}
+        [command, file, target] if command == "backup" => {
+            println!("{:?}", ReplicatedStore::backup(file, target).await?);
+            return Ok(());
+        }
+        _ => {
+            return Err("expected no arguments, or `backup FILE TARGET`; the settings are environment variables".into());
+        }
     }
-    let options = Options {
-        data: arguments.opt_value_from_str("--data")?.unwrap_or_else(|| "replicated-auction-data".into()),
-        port: arguments.opt_value_from_str("--port")?.unwrap_or(8081),
-        voters: arguments.opt_value_from_str("--voters")?.unwrap_or_else(|| VOTERS.to_owned()),
-        name: arguments.opt_value_from_str("--name")?,
-        is_first_start: arguments.contains("--first-start"),
-    };
-    if let Some(unknown) = arguments.finish().first() {
-        return Err(format!("unknown argument {unknown:?}\n{HELP}").into());
+    let mut voters = settings::list("VOTERS", NodeName::parse)?;
+    if voters.is_empty() {
+        voters = LOCAL_VOTERS.into_iter().map(NodeName::parse).collect::<Result<_, _>>()?;
     }
-    match &options.name {
-        Some(name) => serve(name, &options).await,
-        None => start_voters(&options).await,
+    let data = settings::path("DATA_DIR")?.unwrap_or_else(|| "replicated-auction-data".into());
+    let site = Site { voters, data, address: settings::value("HTTP_ADDRESS", "127.0.0.1:8081")? };
+    match settings::optional("NODE_NAME")? {
+        Some(name) => serve(&name, &site).await,
+        None => start_voters(&site).await,
     }
 }
 
-async fn serve(name: &NodeName, options: &Options) -> Result<(), BoxError> {
-    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, options.port)).await;
-    let listener = listener.map_err(|error| format!("cannot listen on port {}: {error}", options.port))?;
-    let directory = options.data.join(name.local());
-    std::fs::create_dir_all(&directory)?;
-    let voters = Vec::from_iter(options.voters.split(','));
-    let cookie = Cookie::load_or_generate(options.data.join("cookie"))?;
-    let mut builder = Node::member(name, cookie).bootstrap_expect(voters.len() / 2 + 1);
-    for voter in &voters {
-        builder = builder.join(*voter);
+async fn serve(name: &NodeName, site: &Site) -> Result<(), BoxError> {
+    let listener = TcpListener::bind(site.address).await.map_err(|error| settings::invalid("HTTP_ADDRESS", &error))?;
+    let is_first_start = settings::value("FIRST_START", "false")?;
+    let path = match settings::path("STORE_FILE")? {
+        Some(path) => path,
+        None => directory(site.data.join(name.local()))?.join("auctions.db"),
+    };
+    let cookie = match settings::path("COOKIE_FILE")? {
+        Some(path) => Cookie::load_shared(path)?,
+        None => Cookie::load_or_generate(directory(site.data.clone())?.join("cookie"))?,
+    };
+    let mut builder = Node::member(name, cookie).bootstrap_expect(site.voters.len() / 2 + 1);
+    for voter in &site.voters {
+        builder = builder.join(voter);
     }
     let node = builder.start().await?;
 
     let start = async {
-        let path = directory.join("auctions.db");
-        let store = match options.is_first_start {
-            true => ReplicatedStore::open(&node, path, voters).await?,
-            false => ReplicatedStore::open_existing(&node, path, voters).await?,
+        let store = match is_first_start {
+            true => ReplicatedStore::open(&node, path, &site.voters).await?,
+            false => ReplicatedStore::open_existing(&node, path, &site.voters).await?,
         };
         Entities::<auction::Auction>::new(&node).host(store.clone()).show_state().wait_for_store().await?;
         Ok::<_, BoxError>(store)
     };
-    let mut stop = futures_util::future::select(stop::signal()?.boxed(), stop::end_of_input().boxed());
+    let mut stop = stop::signal()?.boxed();
+    if std::env::args_os().any(|argument| argument == CHILD) {
+        stop = futures_util::future::select(stop, stop::end_of_input().boxed()).map(drop).boxed();
+    }
     tokio::select! {
         store = start => {
             let router = http::router(&node, store?);
             println!("{name} serves http://{} in process {}", listener.local_addr()?, std::process::id());
             distribute_http::serve(listener, router, stop).await;
         }
-        _ = &mut stop => {}
+        () = &mut stop => {}
     }
     node.shutdown().await; // hands over the auctions and the leadership of the store
     Ok(())
 }
 
-async fn start_voters(options: &Options) -> Result<(), BoxError> {
+fn directory(path: PathBuf) -> Result<PathBuf, String> {
+    std::fs::create_dir_all(&path).map_err(|error| settings::invalid("DATA_DIR", &error))?;
+    Ok(path)
+}
+
+async fn start_voters(site: &Site) -> Result<(), BoxError> {
     let stop = stop::signal()?;
-    let is_first_start = !options.data.exists();
+    let is_first_start = settings::optional("FIRST_START")?.unwrap_or_else(|| !site.data.exists());
+    let mut address = site.address;
     let mut children = Vec::new();
-    for (name, number) in options.voters.split(',').zip(0..) {
-        let port = if options.port == 0 { 0 } else { options.port.saturating_add(number) };
+    for name in &site.voters {
         let mut command = Command::new(std::env::current_exe()?);
-        command.args(["--name", name, "--voters", &options.voters, "--port", &port.to_string()]);
-        command.arg("--data").arg(&options.data).args(is_first_start.then_some("--first-start"));
-        children.push(command.stdin(Stdio::piped()).spawn()?);
+        command.env("NODE_NAME", name.as_str()).env("HTTP_ADDRESS", address.to_string());
+        command.env("FIRST_START", is_first_start.to_string());
+        children.push(command.arg(CHILD).stdin(Stdio::piped()).spawn()?);
+        if address.port() != 0 {
+            address.set_port(address.port().saturating_add(1));
+        }
     }
     stop.await;
     // They stop together, because the last one could save nothing without a quorum.
