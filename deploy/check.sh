@@ -42,7 +42,9 @@ check "specifiers of gateway.service" unit_suits_systemd_249
 
 if python3 -m venv "$work/python" >"$work/output" 2>&1 &&
     "$work/python/bin/pip" install --quiet kubernetes-validate==1.37.0 >"$work/output" 2>&1; then
-    check "kubernetes.yaml, as Kubernetes 1.37" "$work/python/bin/kubernetes-validate" --strict kubernetes.yaml
+    for file in {,replicated/}kubernetes.yaml; do
+        check "$file, as Kubernetes 1.37" "$work/python/bin/kubernetes-validate" --strict "$file"
+    done
     check "grafana.json" "$work/python/bin/python" -m json.tool grafana.json
 else
     skip "kubernetes.yaml and grafana.json: $(tail -n 1 "$work/output")"
@@ -54,10 +56,14 @@ has_compose() {
     version=$("$@" version --short 2>/dev/null) || return 1
     printf '%s\n' 2.3.3 "${version#v}" | sort --check=quiet --version-sort
 }
+check_compose() {
+    local file
+    for file in {,replicated/}compose.yaml; do check "$file" "$@" --file "$file" config --quiet; done
+}
 if has_compose docker compose; then
-    check compose.yaml docker compose --file compose.yaml config --quiet
+    check_compose docker compose
 elif has_compose docker-compose; then
-    check compose.yaml docker-compose --file compose.yaml config --quiet
+    check_compose docker-compose
 else
     skip "compose.yaml: Compose 2.3.3 or later is not installed"
 fi

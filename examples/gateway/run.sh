@@ -10,7 +10,7 @@ build_programs --workspace --bin gateway --bin node
 . examples/common/cluster.sh
 
 # The entry point and the probes are taken from the deployment files.
-program=$(realpath "$PROGRAMS/$(sed -n 's/^ENTRYPOINT \["\(.*\)"\]$/\1/p' deploy/Dockerfile)")
+program=$(realpath "$PROGRAMS/$(sed -n 's/^ARG PACKAGE=//p' deploy/Dockerfile)")
 probe() { grep -A 2 "$1:" deploy/kubernetes.yaml | sed -n 's/ *path: //p'; }
 liveness=$(probe livenessProbe)
 readiness=$(probe readinessProbe)
