@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `SqliteStore` | processes on one machine, or the node that serves a [`RemoteStore`] |
 //! | `PostgresStore` | clusters that must survive the loss of any machine |
-//! | `ReplicatedStore` | the same without a database server; it is experimental |
+//! | `ReplicatedStore` | the same without a database server; it is new |
 //! | [`RemoteStore`] | one node serves its store to the others |
 //! | [`MemoryStore`] | tests, with injected faults |
 //!

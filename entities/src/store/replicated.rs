@@ -60,8 +60,7 @@ use crate::key::Key;
 
 /// A store that survives the loss of a machine, without a database server. Cheap to clone.
 ///
-/// Requires the feature `replicated`. **It is experimental, and the format of its files may still change.** If you have a
-/// replicated PostgreSQL, keep it.
+/// Requires the feature `replicated`. **This store is new. If you have a replicated PostgreSQL, keep it.**
 ///
 /// Three or five nodes, the *voters*, each keep the whole store in a file, and agree on each write with Raft. A write is
 /// confirmed when a majority of them, the *quorum*, has it on the disk. Each node of the cluster makes the same call:
