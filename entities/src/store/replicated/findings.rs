@@ -1,5 +1,7 @@
 //! The texts for the health and for errors. Each names a cause and its remedy.
 
+use std::collections::BTreeSet;
+
 use distribute::NodeName;
 use distribute::error::CallError;
 
@@ -195,6 +197,8 @@ fn absence(name: &NodeName, statuses: &Statuses) -> String {
     }
 }
 
+/// Sorts the names, because the members of a store are in the order of their random ids.
 pub(super) fn joined<'a>(names: impl IntoIterator<Item = &'a NodeName>) -> String {
-    names.into_iter().map(NodeName::as_str).collect::<Vec<_>>().join(", ")
+    let sorted: BTreeSet<_> = names.into_iter().collect();
+    sorted.into_iter().map(NodeName::as_str).collect::<Vec<_>>().join(", ")
 }
