@@ -10,10 +10,10 @@ filters=faults::power_cut
 replace store/replicated/log.rs 'Durability::Synced, append' 'if crate::lacks("sync") { Durability::Repeatable } else { Durability::Synced }, append'
 noticed sync "$filters"
 
-filters=random::
+filters=faults::former_leader
 replace store/replicated/voter.rs 'self.raft.ensure_linearizable(ReadPolicy::ReadIndex).await.map_err(|_| Rejection::NoLeader)?;' \
     'if !crate::lacks("read-index") { self.raft.ensure_linearizable(ReadPolicy::ReadIndex).await.map_err(|_| Rejection::NoLeader)?; }'
-noticed read-index "$filters"
+noticed read-index "$filters" random::
 
 filters=faults::write_whose_response
 disable single-write store/replicated/client.rs '!is_read' false

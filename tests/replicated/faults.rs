@@ -92,6 +92,22 @@ async fn write_whose_response_is_lost_is_not_repeated() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn former_leader_serves_no_stale_read() {
+    let site = Site::new().await;
+    let (_, leader) = site.leader().await;
+    let cut_off = site.store(leader);
+    put(&cut_off, "a", "first").await;
+    let others = VOTERS.into_iter().chain([CLIENT]).filter(|host| *host != leader);
+    site.world.network.partition(&[ip(leader)], &Vec::from_iter(others.map(ip)));
+    put(&site.store(CLIENT), "a", "second").await;
+    let read = cut_off.rows(KIND, "a").await;
+    assert!(matches!(read, Err(StoreError::Unavailable(_))), "{read:?}");
+    site.world.network.heal_all();
+    site.settle().await;
+    assert_eq!(get(&cut_off, "a").await.unwrap(), "second");
+}
+
+#[tokio::test(start_paused = true)]
 async fn rolling_restart_fails_no_call() {
     let mut site = Site::new().await;
     let load = Load::start(site.store(CLIENT));

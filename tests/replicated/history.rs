@@ -107,6 +107,15 @@ impl History {
         }
     }
 
+    /// Only reads until it is dropped. A caller that also swaps soon waits for a former leader, and sees no stale row.
+    pub(crate) async fn watch(self, store: impl Store) {
+        for row in (0..ROWS).cycle() {
+            let result = self.read(&store, row).await;
+            assert!(matches!(result, Ok(_) | Err(StoreError::Unavailable(_))), "{result:?}");
+            sleep(millis(100)).await;
+        }
+    }
+
     /// Reads each row once more, and checks the history. Returns the number of confirmed writes.
     pub(crate) async fn check(&self, store: &impl Store) -> usize {
         for row in 0..ROWS {

@@ -30,6 +30,7 @@ async fn search(seed: u64) {
     for host in CLIENTS.repeat(2) {
         callers.spawn(history.clone().call(site.store(host), random.u64(..)));
     }
+    callers.spawn(history.clone().watch(site.store(CLIENT)));
     let network = site.world.network.clone();
     let mut events = BTreeMap::<&str, u32>::new();
     for _ in 0..16 {
