@@ -35,6 +35,10 @@ const MAX_WINDOW: u64 = 32 * 1024 * 1024;
 /// packet delays the items behind it for another round trip or two.
 const GROW_WITHIN: f64 = 4.0;
 
+/// A window below the usual size doubles if it is read within this number of round trips. It may have space for only one
+/// item, and its sender then idles for some round trips per item, while that waits behind other transfers.
+const DOUBLE_SMALL_WITHIN: f64 = 4.0 * GROW_WITHIN;
+
 /// A window shrinks if reading it takes this number of round trips. Half of it is then still four times too large.
 const SHRINK_AFTER: f64 = 8.0 * GROW_WITHIN;
 
@@ -400,7 +404,7 @@ impl<T, E> ItemReceiver<T, E> {
 #[derive(Debug)]
 pub(crate) struct WindowTuner {
     initial: u64,
-    /// Size that a smaller window gets when it first grows.
+    /// Size that a smaller window gets at once if its stream is fast.
     usual: u64,
     /// Start of the measurement, and the bytes that were consumed until then.
     since: (Instant, u64),
@@ -441,8 +445,11 @@ impl WindowTuner {
         }
         let round_trips = now.saturating_duration_since(self.since.0).div_duration_f64(rtt().max(MIN_RTT)) / windows;
         self.since = (now, consumed);
-        if std::mem::take(&mut self.was_empty) && round_trips < GROW_WITHIN {
+        let was_empty = std::mem::take(&mut self.was_empty);
+        if was_empty && round_trips < GROW_WITHIN {
             Some((2 * window).min(MAX_WINDOW).max(self.usual).max(window))
+        } else if was_empty && round_trips < DOUBLE_SMALL_WITHIN && window < self.usual {
+            Some((2 * window).min(self.usual))
         } else {
             (round_trips > SHRINK_AFTER).then_some((window / 2).max(self.initial))
         }
@@ -593,6 +600,8 @@ mod tests {
         };
         assert_eq!([read(1000, 1, true), read(16_000, 3, true)], [Some(16_000), Some(32_000)]);
         assert_eq!([read(32_000, 1, false), read(32_000, 5, true)], [None, None]);
+        assert_eq!([read(1000, 15, true), read(12_000, 15, true)], [Some(2000), Some(16_000)]);
+        assert_eq!([read(1000, 17, true), read(1000, 15, false), read(16_000, 15, true)], [None; 3]);
         assert_eq!([read(32_000, 33, true), read(1500, 33, false)], [Some(16_000), Some(1000)]);
         assert_eq!(read(MAX_WINDOW, 1, true), Some(MAX_WINDOW));
     }

@@ -79,6 +79,13 @@ async fn thousand_streams_share_a_path() {
     assert_fair(10, 20, 16, &[(500, Kind::Upload, KIB), (500, Kind::Download, 4 * KIB)]).await;
 }
 
+/// The first window of an upload has space for only one of these values.
+#[tokio::test(start_paused = true)]
+async fn windows_of_uploads_grow_beside_other_transfers() {
+    let batches = [(20, Kind::Upload, 16 * KIB), (20, Kind::Download, 16 * KIB)];
+    assert!(least_share(Config::default(), 20, 40, 6, &batches).await >= 0.8);
+}
+
 #[tokio::test(start_paused = true)]
 async fn mailboxes_share_a_path() {
     assert_fair(10, 20, 16, &[(10, Kind::Message, KIB), (10, Kind::Message, 32 * KIB), (20, Kind::Download, KIB)])
@@ -138,6 +145,8 @@ async fn transfers_share_slow_and_fast_paths() {
         assert_fair(100, 40, 10, &[(100, Kind::Upload, 16 * KIB), (100, Kind::Download, 16 * KIB)]).await;
         assert_fair(100, 40, 10, &[(1000, Kind::Message, 8 * KIB)]).await;
         assert_fair(1000, 40, 4, &[(500, Kind::Upload, 16 * KIB), (500, Kind::Download, 16 * KIB)]).await;
+        // The budget has no usual window for each of these.
+        assert_fair(1000, 40, 2, &[(1000, Kind::Upload, 16 * KIB)]).await;
     }
 }
 
