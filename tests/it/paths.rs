@@ -94,7 +94,10 @@ async fn transfer_adapts_to_a_policer() {
 #[tokio::test(start_paused = true)]
 #[cfg(feature = "slow")]
 async fn transfer_tolerates_loss_that_a_smaller_window_does_not_lower() {
-    assert_share_with_each_seed(&path(30, millis(60)).loss(0.03), 1..3, 0.7).await;
+    // With the last seed, bursts of losses cause several reductions in a row.
+    for seeds in [1..3, 74..75] {
+        assert_share_with_each_seed(&path(30, millis(60)).loss(0.03), seeds, 0.7).await;
+    }
 }
 
 #[tokio::test(start_paused = true)]
