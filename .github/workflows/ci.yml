@@ -49,7 +49,7 @@ jobs:
               grep -vxE 'compat:(feeds|bridge)' # parts of `compat:processes`
           else
             newest=$(tail -n 1 tests/compat/releases | cut -d ' ' -f 1)
-            printf '%s\n' "programs:$newest" "compat:processes:$newest"
+            printf '%s\n' "programs:$newest" "compat:processes:$newest" "compat:voters:$newest"
           fi >"$RUNNER_TEMP/names"
           echo "names=$(jq --raw-input . "$RUNNER_TEMP/names" | jq --slurp --compact-output .)" >>"$GITHUB_OUTPUT"
 
@@ -111,7 +111,7 @@ jobs:
             done
           done
           # The newest release has the API of all earlier ones.
-          compare distribute-entities --default-features --features guests,metrics,postgres
+          compare distribute-entities --default-features --features guests,metrics,postgres,replicated
           compare distribute-feeds --default-features --features guests,metrics
           compare distribute-http --default-features --features entities,feeds
 

@@ -2,6 +2,9 @@
 //!
 //! It connects as a hidden node, which the members do not list and which decides on nothing.
 
+#[cfg(test)]
+extern crate strict_tokio as tokio;
+
 mod access;
 mod call;
 mod change;

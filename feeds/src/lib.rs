@@ -51,6 +51,7 @@
 //! | `distribute_feeds_latest_bytes` | Memory of the latest values, which [`Feed::max_latest_size`] limits. |
 //!
 //! The log events of this crate have the target `distribute::feeds`.
+#![cfg_attr(docsrs, feature(doc_cfg))]
 
 // Handles of the user.
 mod feed;
@@ -99,7 +100,9 @@ pub use crate::latest::Latest;
 pub use crate::publisher::{Flush, Publisher};
 pub use crate::subscription::{Subscribe, Subscription, Values};
 
-/// For the command-line tool. Not part of the public API.
+/// For the command-line tool and the bridge. Not part of the public API.
+///
+/// `distribute-http` 0.1.5 accepts this version, and uses `Progress`, `progress`, `poll_with_end` and `replays`.
 #[doc(hidden)]
 pub mod __private {
     pub use crate::key::check_pattern;

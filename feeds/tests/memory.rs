@@ -1,5 +1,7 @@
 //! The memory of feeds. It has its own process, because it measures the whole heap.
 
+extern crate strict_tokio as tokio;
+
 use std::alloc::System;
 
 use cap::Cap;

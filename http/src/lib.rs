@@ -32,6 +32,7 @@
 //! - `entities` adds `events::view` for the live views of entities, and `webhook` for the jobs of queues.
 //! - `feeds` adds `events::latest` and `events::values`.
 //! - `aws-lc-rs`, which is the default, and `ring` select the TLS provider of [`distribute`].
+#![cfg_attr(docsrs, feature(doc_cfg))]
 
 // The builder, the server, and the work for one request.
 mod bridge;

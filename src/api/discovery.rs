@@ -843,6 +843,7 @@ mod tests {
     /// Sources that fail, panic or hang do not prevent the use of other sources.
     #[tokio::test(start_paused = true)]
     async fn failing_discovery_does_not_disturb_others() {
+        strict_tokio::expect_panics("a user's mistake");
         enum Bad {
             Fails,
             Panics,

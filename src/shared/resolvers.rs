@@ -156,6 +156,7 @@ mod tests {
     /// counted.
     #[tokio::test(start_paused = true)]
     async fn older_claim_is_kept_if_the_resolver_fails() {
+        strict_tokio::expect_panics("a user's mistake");
         let limit = Duration::from_secs(1);
         let cases = [
             (Mood::Returns(Resolution::KeepNewer), Resolution::KeepNewer, 0),

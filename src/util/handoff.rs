@@ -256,7 +256,8 @@ mod tests {
 
     #[tokio::test]
     async fn panic_ends_only_the_own_task() {
-        let [first, second] = wake_and_run(async { panic!("expected") }).await;
+        strict_tokio::expect_panics("deliberate panic");
+        let [first, second] = wake_and_run(async { panic!("deliberate panic") }).await;
         first.await.unwrap();
         assert!(second.await.unwrap_err().is_panic());
     }

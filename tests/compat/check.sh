@@ -5,6 +5,7 @@
 #   check.sh                       all checks
 #   check.sh programs              the released programs compile against this library
 #   check.sh processes [FILTER]..  processes of two builds work together, and read each other's files
+#   check.sh voters [FILTER]..     the same for the replicated store
 #   check.sh build                 builds only the processes of the releases
 #   check.sh run [FILTER]..        `processes` without that build
 #   check.sh save-files            lets a new release write its folder in `files`
@@ -89,7 +90,7 @@ programs() {
         echo "$inputs" >"$stamp"
     fi
     # Deprecations are allowed.
-    (cd "$work/programs" && cargo check --workspace --bins --examples --tests)
+    (cd "$work/programs" && cargo check --workspace --lib --bins --examples --tests)
 }
 
 extract_programs() {
@@ -99,7 +100,7 @@ extract_programs() {
     require_features "$work/programs/Cargo.toml" distribute
     # Earlier releases already depend on themselves.
     ! is_since 0.1.2 || edit "$work/programs/Cargo.toml" -e 's|^\[dev-dependencies\]|&\ndistribute = { path = "." }|'
-    for member in $(cd "$work/programs" && echo cli entities examples examples/* feeds http http/checks tests tests/{slow,srv,telemetry}); do
+    for member in $(cd "$work/programs" && echo cli entities examples examples/* feeds http http/checks examples/auction/replicated tests tests/{replicated,slow,srv,telemetry}); do
         [ ! -e "$work/programs/$member/Cargo.toml" ] || members+=("$member")
     done
     if is_since 0.1.1; then
@@ -115,7 +116,23 @@ extract_programs() {
         require_features "$work/programs/http/Cargo.toml" distribute-http
         edit "$work/programs/http/Cargo.toml" -e 's|^\[features\]|&\ndefault = ["entities", "feeds"]|'
     fi
+    for member in entities feeds http; do
+        ! grep -qs '^distribute = { version = "0' "$work/programs/$member/Cargo.toml" || keep_library "$member"
+    done
     use_library "$work/programs" "$root" "${members[@]}"
+}
+
+# keep_library MEMBER: adds a copy of a released library to `members`. It accepts later versions of the other crates, so
+# their hidden items must stay.
+keep_library() {
+    local copy=$work/programs/$1-library
+    mkdir "$copy"
+    cp -R "$work/programs/$1"/{Cargo.toml,src} "$copy"
+    edit "$copy/Cargo.toml" -e "s|^name = \"distribute-$1\"|name = \"$1-library\"|" \
+        -e '/^\[dev-dependencies\]/,/^$/d' -e '/^\[\[(bench|test)\]\]/,/^$/d' -e '/^released = /d'
+    # Its unit tests need the removed dependencies.
+    edit "$copy/Cargo.toml" -e '/^\[lib\]/,/^$/d' -e 's|^\[features\]|[lib]\ntest = false\n\n&|'
+    members+=("$1-library")
 }
 
 # Builds the tool and the node program of a release.
@@ -125,7 +142,13 @@ build() {
     extract "$work/processes"
     rm -rf "$work/processes/compat"
     cp -pR tests/compat "$work/processes"
-    edit "$manifest" -e "s|^default = .*|default = [\"since-${version//./-}\"]|" -e '/^distribute-tests = /d'
+    rm -r "$work/processes/compat/replicated"
+    edit "$manifest" -e "s|^default = .*|default = [\"since-${version//./-}\"]|" -e '/^distribute-tests = /d' -e '/^strict-tokio = /d'
+    if is_since 0.1.5; then
+        edit "$manifest" -e 's|^default = \[|&"replicated", |'
+    else
+        edit "$manifest" -e 's|^replicated = .*|replicated = []|'
+    fi
     is_since 0.1.4 || edit "$manifest" -e '/^distribute-http = /d'
     is_since 0.1.3 || edit "$manifest" -e '/^distribute-feeds = /d' -e 's|"guests", ||'
     is_since 0.1.2 || edit "$manifest" -e 's|, features = \["tunnel"\]||'
@@ -156,20 +179,28 @@ run() {
     done
 }
 
+# The tests of the replicated store, which has a build of its own.
+run_voters() {
+    is_since 0.1.5 || return 0
+    COMPAT_RELEASE=$version RELEASED_PROGRAMS=$work/bin cargo replicated --test voters -- --ignored "$@"
+}
+
 save_files() {
     local files=$root/tests/compat/files/$version
     [ ! -e "$files" ] || return 0
     build
     rm -rf "$work/files"
     COMPAT_SAVE_FILES=$work/files run new_files_of_the_release
-    rm -f "$work"/files/{cookie,*.lock,*.log,*-reserve,*-shm}
+    COMPAT_SAVE_FILES=$work/files run_voters new_files_of_the_release
+    rm -f "$work"/files/{,replicated/,replicated/*/}{cookie,*.lock,*.log,*-reserve,*-shm}
     mv "$work/files" "$files"
 }
 
 case ${1-} in
-    "") for_releases programs; for_releases build; for_releases run ;;
+    "") for_releases programs; for_releases build; for_releases run; for_releases run_voters ;;
     programs | build | run) for_releases "$@" ;;
     processes) for_releases build; for_releases run "${@:2}" ;;
+    voters) for_releases build; for_releases run_voters "${@:2}" ;;
     save-files) for_releases save_files ;;
-    *) echo "usage: $0 [programs | processes [FILTER].. | build | run [FILTER].. | save-files]" >&2; exit 2 ;;
+    *) echo "usage: $0 [programs | processes [FILTER].. | voters [FILTER].. | build | run [FILTER].. | save-files]" >&2; exit 2 ;;
 esac

@@ -563,6 +563,7 @@ async fn stop_during_restart_backoff_prevents_restart() {
 /// A panic in the start, the factory or the destructor of an actor is contained.
 #[tokio::test(start_paused = true)]
 async fn panic_in_any_actor_callback_is_contained() {
+    strict_tokio::expect_panics("deliberate panic");
     struct PanicsIn {
         callback: &'static str,
     }
@@ -574,17 +575,17 @@ async fn panic_in_any_actor_callback_is_contained() {
     impl Actor for PanicsIn {
         type Message = u64;
         async fn started(&mut self, _: &ActorContext<u64>) {
-            assert_ne!(self.callback, "start");
+            assert_ne!(self.callback, "start", "deliberate panic");
         }
         async fn handle(&mut self, _: u64, context: &ActorContext<u64>) {
-            assert_ne!(self.callback, "handle");
+            assert_ne!(self.callback, "handle", "deliberate panic");
             context.stop();
         }
         fn undecodable(&mut self, _: &UndecodableMessage, _: &ActorContext<u64>) {
-            panic!("undecodable")
+            panic!("deliberate panic")
         }
         async fn stopping(&mut self, _: &ActorContext<u64>) {
-            assert_ne!(self.callback, "stopping");
+            assert_ne!(self.callback, "stopping", "deliberate panic");
         }
     }
     let (_world, a, b) = two_nodes(1215).await;
@@ -793,6 +794,7 @@ async fn handle_with_resource(resource: &mut Resource<u64>, job: Job, context: &
 /// The resources of an actor are closed exactly once, however it ends, and before its exit is reported.
 #[tokio::test(start_paused = true)]
 async fn resource_is_closed_once_for_every_kind_of_exit() {
+    strict_tokio::expect_panics("deliberate panic");
     let (_world, node) = one_node(1220).await;
     for case in ["stop", "drain", "Stop", "Fail", "Panic", "kill", "kill in handler", "not started", "shutdown"] {
         let closes = CloseCounter::default();
@@ -832,6 +834,7 @@ async fn resource_is_closed_once_for_every_kind_of_exit() {
 /// After a restart, an actor has new resources. The old ones are closed.
 #[tokio::test(start_paused = true)]
 async fn restarted_actor_closes_its_old_resource() {
+    strict_tokio::expect_panics("deliberate panic");
     let (_world, node) = one_node(1221).await;
     let closes = CloseCounter::default();
     let again = closes.clone();
@@ -869,6 +872,8 @@ fn resource_is_closed_when_the_runtime_shuts_down() {
 /// while closing is contained.
 #[tokio::test(start_paused = true)]
 async fn resource_is_closed_when_its_monitored_owner_ends() {
+    strict_tokio::expect_panics("deliberate panic");
+    strict_tokio::expect_panics("close failed");
     let (_world, node) = one_node(1223).await;
     let closes = CloseCounter::default();
     closes.resource().close();
@@ -1088,6 +1093,7 @@ fn busy_actor_yields_to_other_tasks() {
 /// A call to an actor fails at once when the actor panics or has ended.
 #[tokio::test(start_paused = true)]
 async fn call_to_ended_actor_fails_at_once() {
+    strict_tokio::expect_panics("deliberate panic");
     let (_world, a, b) = two_nodes(1230).await;
     let actor = a
         .spawn(from_fn((), async |(): &mut (), _: Job, _: &ActorContext<Job>| panic!("deliberate panic")))

@@ -62,6 +62,7 @@ async fn wait_until_idle(node: &Node) {
 /// method.
 #[tokio::test(start_paused = true)]
 async fn local_and_remote_calls_have_the_same_results() {
+    strict_tokio::expect_panics("deliberate panic");
     const HALF: Method<u64, Result<u64, String>> = Method::new("half");
     const WRONG: Method<String, u64> = Method::new("double");
     const COUNT_ONE: Method<u64, u64> = Method::new("count");
@@ -107,6 +108,8 @@ async fn local_and_remote_calls_have_the_same_results() {
 /// If a task on which a handler depends panics or is aborted, the call fails at once and not at its deadline.
 #[tokio::test(start_paused = true)]
 async fn panicked_handlers_fail_their_calls_at_once() {
+    strict_tokio::expect_panics("deliberate panic");
+    strict_tokio::expect_panics("the helper task failed");
     const HELPER: Method<bool, u64> = Method::new("helper");
     let (a, b) = pair().await;
     b.handle(HELPER, |aborts| async move {
@@ -206,6 +209,7 @@ async fn nested_calls_inherit_deadline_and_trace() {
 /// calls run concurrently.
 #[tokio::test(start_paused = true)]
 async fn multicall_returns_results_in_argument_order() {
+    strict_tokio::expect_panics("deliberate panic");
     const WORK: Method<u64, u64> = Method::new("work");
     let world = World::new(1);
     let mut nodes = Vec::new();
@@ -248,6 +252,7 @@ async fn multicall_returns_results_in_argument_order() {
 /// are errors at the caller.
 #[tokio::test(start_paused = true)]
 async fn casts_run_once_and_callee_counts_failures() {
+    strict_tokio::expect_panics("deliberate panic");
     const NOTIFY: Method<u64, ()> = Method::new("notify");
     let (a, b) = pair().await;
     let (sender, mut received) = mpsc::unbounded_channel();
@@ -422,6 +427,7 @@ async fn streaming_handler_waits_when_window_is_full() {
 /// still in use.
 #[tokio::test(start_paused = true)]
 async fn streaming_call_reports_handler_panic_and_timeout() {
+    strict_tokio::expect_panics("deliberate panic");
     const ENDS: Method<u64, u64> = Method::new("ends");
     let (a, b) = pair().await;
     let (results, mut late_results) = mpsc::unbounded_channel();
@@ -779,6 +785,7 @@ async fn concurrent_calls_time_out_at_their_own_deadlines() {
 /// calls.
 #[tokio::test(start_paused = true)]
 async fn inline_handlers_return_responses_and_errors() {
+    strict_tokio::expect_panics("deliberate panic");
     const DOUBLE: Method<u64, u64> = Method::new("inline.double");
     const FILL: Method<u64, Bytes> = Method::new("inline.fill");
     let (a, b) = pair().await;

@@ -34,6 +34,17 @@ fn guide_names_public_modules_and_node_methods() {
     assert!(faults.is_empty(), "\n{}\n", faults.join("\n"));
 }
 
+#[test]
+fn page_of_node_lists_each_method_by_task() {
+    let page = fs::read_to_string(root().join("src/api/node/handle.rs")).unwrap();
+    let rows: String = page.lines().filter(|line| line.contains(" | ")).collect();
+    let methods = texts_below(&root().join("src"), "rs").into_iter().flat_map(|source| public_methods(&source));
+    let mut methods: Vec<_> = methods.filter_map(|path| Some(path.strip_prefix("Node::")?.to_owned())).collect();
+    assert!(methods.len() > 40);
+    methods.retain(|method| !rows.contains(&format!("(Self::{method})")));
+    assert!(methods.is_empty(), "the table in the documentation of `Node` lacks {methods:?}");
+}
+
 /// A chapter that no `lib.rs` includes has untested examples.
 #[test]
 fn every_chapter_is_listed_and_compiled() {

@@ -70,6 +70,7 @@ async fn forwarded_address_still_reaches_its_mailbox() {
 /// A thousand concurrent calls, a panic, a missing method and a timeout.
 #[tokio::test]
 async fn calls_return_response_or_typed_error() {
+    strict_tokio::expect_panics("deliberate panic");
     const DOUBLE: Method<u64, u64> = Method::new("double");
     const PANIC: Method<u64, u64> = Method::new("panic");
     const NEVER: Method<u64, u64> = Method::new("never");

@@ -5,6 +5,8 @@
 
 #![cfg_attr(not(feature = "slow"), allow(dead_code, unused_imports, reason = "the slow tests use them"))]
 
+extern crate strict_tokio as tokio;
+
 mod actor_calls;
 mod actor_shutdown;
 mod actor_timers;
@@ -75,6 +77,7 @@ mod stats;
 mod stream_ends;
 mod streams;
 mod supervisors;
+mod task_panics;
 mod tidy;
 mod trust;
 mod tunnel;

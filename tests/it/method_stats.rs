@@ -43,6 +43,7 @@ async fn method_has_its_types_and_the_quantiles_of_its_latency() {
 
 #[tokio::test(start_paused = true)]
 async fn each_kind_of_failure_counts_once() {
+    strict_tokio::expect_panics("on purpose");
     let world = World::new(2);
     let a = world.node_without_probes("a", 1).await;
     let mut config = config_without_probes();

@@ -62,6 +62,7 @@ fn with_node(mailbox_id: &MailboxId, node: &NodeId) -> MailboxId {
 #[tokio::test(start_paused = true)]
 #[cfg(feature = "slow")]
 async fn down_notification_contains_the_reason() {
+    strict_tokio::expect_panics("deliberate panic");
     let world = World::new(501);
     let (a, b) = world.pair_without_probes().await;
     for observer in [&a, &b] {

@@ -104,6 +104,7 @@ async fn scope_starts_new_trace_only_for_other_trace_id() {
 /// Events of a handler are inside the span of its call, for every kind of call. The span records the outcome.
 #[tokio::test(start_paused = true)]
 async fn handler_logs_within_the_span_of_its_call() {
+    strict_tokio::expect_panics("deliberate panic");
     const LATER: Method<u64, u64> = Method::new("later");
     const INLINE: Method<u64, u64> = Method::new("inline");
     const STREAM: Method<u64, u64> = Method::new("stream");
@@ -469,6 +470,7 @@ const CHILD: &str = "DISTRIBUTE_TEST_LOG";
 /// Entry point of the child process. Does nothing when it runs as a test.
 #[tokio::test(start_paused = true)]
 async fn child() {
+    strict_tokio::expect_panics("that quotes");
     if std::env::var_os(CHILD).is_none() {
         return;
     }

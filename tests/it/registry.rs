@@ -747,6 +747,7 @@ impl Split {
 #[tokio::test(start_paused = true)]
 #[cfg(feature = "slow")]
 async fn conflict_outcome_is_the_same_on_all_nodes() {
+    strict_tokio::expect_panics("deliberate panic");
     let resolver_calls = Arc::new(AtomicUsize::new(0));
     let custom = |behaviour| ConflictPolicy::custom(Resolver(behaviour, resolver_calls.clone()));
     let third = "n@10.0.0.3".parse().unwrap();

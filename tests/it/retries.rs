@@ -41,6 +41,7 @@ async fn call_by_name_reaches_owner() {
 /// A call is retried while the callee rejects it, but not after it may have taken effect.
 #[tokio::test(start_paused = true)]
 async fn call_is_not_retried_after_possible_effect() {
+    strict_tokio::expect_panics("deliberate panic");
     const ADD: Method<u64, u64> = Method::new("add");
     let world = World::new(6);
     let (a, b) = two_members(&world).await;

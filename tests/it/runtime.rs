@@ -262,6 +262,7 @@ async fn port_is_free_after_shutdown() {
 /// Wakers of user tasks run in the node task, so a panic in a waker ends the node.
 #[tokio::test(start_paused = true)]
 async fn operations_fail_promptly_after_node_task_panic() {
+    strict_tokio::expect_panics("a waker panics");
     struct Panics;
     impl Wake for Panics {
         fn wake(self: Arc<Self>) {

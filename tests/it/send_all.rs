@@ -503,11 +503,12 @@ async fn sender_moves_at_the_pace_of_a_slow_member() {
     for node in [0, 1] {
         for pause in [20, 400, 900].map(millis) {
             let room = Room::new(2, config_without_probes()).await;
-            let _reader = spawn_reader(room.join(node).await, u32::MAX, pause);
+            let reader = spawn_reader(room.join(node).await, u32::MAX, pause);
             let start = Instant::now();
             let longest = room.longest_wait(0..1024 + 20, 40).await;
             assert!(longest <= pause + millis(200), "node {node}, {pause:?}: {longest:?}");
             assert!(start.elapsed() >= 19 * pause);
+            reader.abort();
         }
     }
 }

@@ -411,6 +411,7 @@ impl Counter {
 
 #[tokio::test(start_paused = true)]
 async fn actor_is_called_by_reference_name_and_group() {
+    strict_tokio::expect_panics("as asked");
     const COUNTER: Name<CounterMessage> = Name::new("counter");
     const COUNTERS: Group<CounterMessage> = Group::new("counters");
     let world = World::new(8);

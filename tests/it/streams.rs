@@ -351,6 +351,7 @@ async fn unfinished_requests_never_look_complete() {
 
 #[tokio::test(start_paused = true)]
 async fn responses_that_broke_off_never_look_complete() {
+    strict_tokio::expect_panics("deliberate panic");
     let world = World::new(5);
     let (a, b) = world.pair().await;
     b.handle_stream(DOWNLOAD, |case, mut responses| async move {
@@ -368,7 +369,7 @@ async fn responses_that_broke_off_never_look_complete() {
             _ => {
                 let task = tokio::spawn(async move {
                     let _responses = responses;
-                    panic!("expected");
+                    panic!("deliberate panic");
                 });
                 task.await.unwrap_err();
             }

@@ -307,6 +307,24 @@ fn each_public_item_has_one_path() {
     assert!(twice.is_empty(), "exported twice: {twice:?}");
 }
 
+/// Without the line, a test passes although one of its tasks has panicked.
+#[test]
+fn each_crate_with_asynchronous_tests_uses_strict_tokio() {
+    let has = |file: &Path, line: &str| {
+        fs::read_to_string(file).is_ok_and(|source| source.lines().any(|it| it.trim_start().starts_with(line)))
+    };
+    let folders = ["src", "cli", "entities", "examples", "feeds", "http", "tests"];
+    let mut files: Vec<_> = folders.iter().flat_map(|folder| files_below(&repository().join(folder))).collect();
+    files.retain(|file| has(file, "#[tokio::test"));
+    assert!(files.contains(&repository().join("tests/it/task_panics.rs")));
+    files.retain(|file| {
+        let mut roots = file.ancestors().flat_map(|folder| [folder.join("main.rs"), folder.join("lib.rs")]);
+        let root = roots.find(|root| root.exists());
+        !has(root.as_ref().unwrap_or(file), "extern crate strict_tokio as tokio;")
+    });
+    assert!(files.is_empty(), "the crates of these files lack `extern crate strict_tokio as tokio;`: {files:?}");
+}
+
 /// Every example is run by `.ci/run` or `.ci/long`, and explained in the README beside it.
 #[test]
 fn every_example_is_run_and_explained() {

@@ -5,6 +5,8 @@
 
 #![allow(missing_docs, missing_debug_implementations, reason = "only tests use this crate")]
 
+extern crate strict_tokio as tokio;
+
 pub mod busy;
 pub mod ca;
 pub mod figures;

@@ -2,20 +2,23 @@
 
 use std::collections::BTreeMap;
 use std::fmt::{self, Debug};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::mem;
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
 use tracing::field::{Field, Visit};
 use tracing::span::{Attributes, Id, Record};
-use tracing::subscriber::DefaultGuard;
-use tracing::{Event, Level, Subscriber};
+use tracing::subscriber::{DefaultGuard, NoSubscriber};
+use tracing::{Dispatch, Event, Level, Subscriber};
+use tracing_subscriber::Registry;
 use tracing_subscriber::filter::Targets;
-use tracing_subscriber::layer::{Context, Layer, SubscriberExt};
+use tracing_subscriber::layer::{Context, Layer, Layered, SubscriberExt};
 use tracing_subscriber::registry::LookupSpan;
+use tracing_subscriber::reload::{self, Handle};
 
 /// Fields of an event or a span, as text.
 pub type Fields = BTreeMap<String, String>;
 
-/// Events and spans that were recorded on this thread while the subscriber was installed.
+/// Events and spans that were recorded on this thread during a capture.
 #[derive(Clone, Default)]
 pub struct Log(Arc<Mutex<Captured>>);
 
@@ -44,19 +47,16 @@ impl Line {
 
 impl Log {
     /// Captures the events of the library on this thread until the guard is dropped.
-    pub fn capture(level: Level) -> (Self, DefaultGuard) {
+    pub fn capture(level: Level) -> (Self, Capture) {
         Self::capture_target("distribute", level)
     }
 
     /// Captures the events of all targets with this prefix.
-    pub fn capture_target(target: &str, level: Level) -> (Self, DefaultGuard) {
-        // With a single subscriber, tracing asks only the thread that reaches an event first whether it is enabled.
-        static SECOND: std::sync::OnceLock<tracing::Dispatch> = std::sync::OnceLock::new();
-        SECOND.get_or_init(|| tracing::Dispatch::new(tracing::subscriber::NoSubscriber::new()));
+    pub fn capture_target(target: &str, level: Level) -> (Self, Capture) {
         let log = Self::default();
-        let filter = Targets::new().with_target(target, level);
-        let subscriber = tracing_subscriber::registry().with(log.clone().with_filter(filter));
-        (log, tracing::subscriber::set_default(subscriber))
+        let mut recorder = Targets::new().with_target(target, level).and_then(log.clone());
+        swap_recorder(&mut recorder);
+        (log, Capture { previous: recorder })
     }
 
     fn captured(&self) -> MutexGuard<'_, Captured> {
@@ -97,6 +97,36 @@ impl Log {
     }
 }
 
+/// Ends the capture on drop.
+pub struct Capture {
+    previous: Recorder,
+}
+
+impl Drop for Capture {
+    fn drop(&mut self) {
+        swap_recorder(&mut self.previous);
+    }
+}
+
+type Recorder = Layered<Log, Targets, Registry>;
+
+/// Exchanges a recorder with that of this thread. The first one of a thread records nothing.
+///
+/// The subscriber itself stays until the thread ends, because the spans of tasks outlive a capture. A `Registry` closes
+/// its spans through the current subscriber of the thread, and any other one panics at their ids.
+fn swap_recorder(recorder: &mut Recorder) {
+    thread_local! {
+        static SUBSCRIBER: (Handle<Recorder, Registry>, DefaultGuard) = {
+            // With a single subscriber, tracing asks only the thread that reaches an event first whether it is enabled.
+            static SECOND: OnceLock<Dispatch> = OnceLock::new();
+            SECOND.get_or_init(|| Dispatch::new(NoSubscriber::new()));
+            let (layer, handle) = reload::Layer::new(Targets::new().and_then(Log::default()));
+            (handle, tracing::subscriber::set_default(Registry::default().with(layer)))
+        };
+    }
+    SUBSCRIBER.with(|(handle, _)| handle.modify(|current| mem::swap(current, recorder)).unwrap());
+}
+
 struct FieldVisitor<'a>(&'a mut Fields);
 
 impl Visit for FieldVisitor<'_> {
@@ -109,35 +139,42 @@ impl Visit for FieldVisitor<'_> {
     }
 }
 
-/// Index of a span in the captured spans.
-struct SpanIndex(usize);
+/// The place of a span in the log that has captured its start.
+struct CapturedSpan {
+    log: Log,
+    index: usize,
+}
+
+impl CapturedSpan {
+    fn get(&self) -> (&'static str, Fields) {
+        self.log.captured().spans[self.index].clone()
+    }
+}
 
 impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for Log {
     fn on_new_span(&self, attributes: &Attributes<'_>, id: &Id, context: Context<'_, S>) {
         let mut fields = Fields::new();
         attributes.record(&mut FieldVisitor(&mut fields));
         let mut captured = self.captured();
+        let span = CapturedSpan { log: self.clone(), index: captured.spans.len() };
         captured.spans.push((attributes.metadata().name(), fields));
-        context.span(id).unwrap().extensions_mut().insert(SpanIndex(captured.spans.len() - 1));
+        context.span(id).unwrap().extensions_mut().insert(span);
     }
 
     fn on_record(&self, id: &Id, values: &Record<'_>, context: Context<'_, S>) {
-        if let Some(SpanIndex(index)) = context.span(id).unwrap().extensions().get() {
-            values.record(&mut FieldVisitor(&mut self.captured().spans[*index].1));
+        if let Some(CapturedSpan { log, index }) = context.span(id).unwrap().extensions().get() {
+            values.record(&mut FieldVisitor(&mut log.captured().spans[*index].1));
         }
     }
 
     fn on_event(&self, event: &Event<'_>, context: Context<'_, S>) {
         let mut fields = Fields::new();
         event.record(&mut FieldVisitor(&mut fields));
-        let mut captured = self.captured();
         let enclosing = context.event_scope(event).into_iter().flat_map(|scope| scope.from_root());
-        let indices: Vec<_> =
-            enclosing.filter_map(|span| span.extensions().get().map(|SpanIndex(index)| *index)).collect();
-        let spans = indices.into_iter().map(|index| captured.spans[index].clone()).collect();
+        let spans = enclosing.filter_map(|span| span.extensions().get().map(CapturedSpan::get)).collect();
         let message = fields.remove("message").unwrap_or_default();
         let (level, target) = (*event.metadata().level(), event.metadata().target().to_owned());
-        captured.lines.push(Line { level, target, message, fields, spans });
+        self.captured().lines.push(Line { level, target, message, fields, spans });
     }
 }
 

@@ -30,8 +30,9 @@ impl World {
     /// Creates a network whose faults depend on the seed. `RUST_LOG` enables the logs of the nodes.
     pub fn new(seed: u64) -> Self {
         let filter: Targets = std::env::var("RUST_LOG").unwrap_or_default().parse().unwrap_or_default();
-        let log = tracing_subscriber::fmt::layer().with_test_writer().with_filter(filter);
-        let _ = tracing_subscriber::registry().with(log).try_init();
+        let log = tracing_subscriber::fmt::layer().with_test_writer();
+        // With a filter of the layer, the registry would still create the spans that any thread captures.
+        let _ = tracing_subscriber::registry().with(filter).with(log).try_init();
         Self { network: Network::new(seed), cookie: Cookie::generate() }
     }
 

@@ -1,5 +1,7 @@
 //! `ReplicatedStore` on whole nodes. The network is in memory, and the files are real.
 
+extern crate strict_tokio as tokio;
+
 mod disks;
 mod faults;
 mod files;

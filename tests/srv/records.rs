@@ -1,5 +1,7 @@
 //! Discovery through SRV records, with a DNS server on loopback.
 
+extern crate strict_tokio as tokio;
+
 use std::net::{Ipv4Addr, SocketAddr};
 use std::process::Command;
 use std::sync::Arc;

@@ -1,5 +1,7 @@
 //! The metrics that Prometheus gets through the exporters for both versions of the crate `metrics`.
 
+extern crate strict_tokio as tokio;
+
 use std::collections::BTreeSet;
 
 use distribute::Message;

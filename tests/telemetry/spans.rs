@@ -1,5 +1,7 @@
 //! The spans that the SDK of OpenTelemetry exports for one request across three nodes.
 
+extern crate strict_tokio as tokio;
+
 use distribute::rpc::StreamSender;
 use distribute::trace::{TraceContext, TraceId};
 use distribute::{Message, Method};

@@ -1,5 +1,7 @@
 //! The tool against clusters of real processes.
 
+extern crate strict_tokio as tokio;
+
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};

@@ -56,8 +56,8 @@ const DEFAULT_CONNECTIONS: usize = 10;
 /// creates them in the first schema. So for a separate store in the same database, the search path must not contain the
 /// schema of another store.
 ///
-/// The role of a host needs the permission to create the tables, unless you create them in a migration. The file
-/// `entities/postgres.sql` in the repository has the statements for that. The role then needs `USAGE` on the schema,
+/// The role of a host needs the permission to create the tables, unless you create them in a migration. The
+/// [last section](#statements-for-a-migration) has the statements for that. The role then needs `USAGE` on the schema,
 /// and `SELECT`, `INSERT`, `UPDATE` and `DELETE` on the tables. Listing and exporting need only the right to read: see
 /// [`connect_read_only`](Self::connect_read_only).
 ///
@@ -78,6 +78,11 @@ const DEFAULT_CONNECTIONS: usize = 10;
 /// An old snapshot slows busy queues and outboxes down. The usual causes are a long transaction, a running `pg_dump`,
 /// and a long query on a standby with `hot_standby_feedback`. Limit their duration, or dump a standby that does not
 /// have this setting.
+///
+/// # Statements for a migration
+/// The package also has them as the file `postgres.sql`.
+///
+#[doc = concat!("```sql\n", include_str!("../../postgres.sql"), "```")]
 #[derive(Clone)]
 pub struct PostgresStore(Arc<Pool>);
 

@@ -67,6 +67,7 @@ async fn earlier_call_does_not_wait_for_a_slow_method() {
 
 #[tokio::test(start_paused = true)]
 async fn panic_or_timeout_undoes_only_its_own_change() {
+    strict_tokio::expect_panics("panic on purpose");
     let mut cluster = Cluster::new().await;
     cluster.settings = |hosting| hosting.method_timeout(secs(1));
     let (hosts, log) = (cluster.hosts(1).await, cluster.logs.get("a"));
@@ -171,6 +172,7 @@ impl Odd {
 
 #[tokio::test(start_paused = true)]
 async fn state_that_is_too_large_or_unreadable_is_not_saved() {
+    strict_tokio::expect_panics("panic on purpose");
     let cluster = Cluster::new().await;
     let odds = Entities::<Odd>::new(&cluster.seed);
     odds.host(cluster.store.clone()).await.unwrap();
@@ -291,6 +293,7 @@ async fn method_is_dropped_when_the_lease_expires() {
 
 #[tokio::test(start_paused = true)]
 async fn deferred_saves_happen_at_the_interval_for_room_and_at_a_move() {
+    strict_tokio::expect_panics("panic on purpose");
     let mut cluster = Cluster::new().await;
     cluster.settings = |hosting| hosting.save_every(secs(10)).max_active(1);
     let (hosts, log) = (cluster.hosts(1).await, cluster.logs.get("a"));

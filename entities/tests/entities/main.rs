@@ -1,5 +1,7 @@
 //! Tests of whole nodes: on the in-memory network in virtual time, and as processes.
 
+extern crate strict_tokio as tokio;
+
 mod alarm;
 mod any_store;
 mod busy;

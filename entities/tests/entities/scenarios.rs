@@ -480,6 +480,7 @@ async fn s13_rolling_restart_moves_shards_at_most_twice_and_ends_even() {
 
 #[tokio::test(start_paused = true)]
 async fn s16_failing_activations_report_their_reason_and_back_off() {
+    strict_tokio::expect_panics("broken on purpose");
     let cluster = Cluster::new().await;
     let mut hosts = cluster.hosts(1).await;
     cluster.logs.get("broken").append(1).await.unwrap();

@@ -101,6 +101,7 @@ async fn timer_that_is_cancelled_in_the_queue_does_not_run() {
 
 #[tokio::test(start_paused = true)]
 async fn failing_timer_backs_off_while_the_others_continue() {
+    strict_tokio::expect_panics("panic on purpose");
     for flaw in [Flaw::Panics, Flaw::Fails, Flaw::KeepsItsTime, Flaw::Hangs] {
         let site = Site::new(|hosting| hosting.method_timeout(millis(30))).await;
         site.alarms.get("a").set(1, secs(100)).await.unwrap();
@@ -224,6 +225,7 @@ async fn unreadable_state_is_kept_and_postponed() {
 
 #[tokio::test(start_paused = true)]
 async fn backoff_outlasts_new_times_from_the_hook() {
+    strict_tokio::expect_panics("panic on purpose");
     let site = Site::new(|hosting| hosting).await;
     site.alarms.get("restless").rung().await.unwrap();
     site.until_second(20).await;

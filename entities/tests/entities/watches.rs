@@ -161,7 +161,7 @@ impl Score {
         if let Some(saved) = context.shared::<UnboundedSender<u64>>().cloned() {
             context.after_save(move || saved.send(points).unwrap());
         }
-        self.0 = self.0.checked_add(points).unwrap();
+        self.0 = self.0.checked_add(points).expect("the score is too high");
     }
 
     fn table(&self, unit: u64) -> HashMap<u64, u64> {
@@ -176,6 +176,7 @@ impl Score {
 
 #[tokio::test(start_paused = true)]
 async fn unchanged_results_are_not_repeated() {
+    strict_tokio::expect_panics("divide by zero");
     let cluster = Cluster::new().await;
     let scores = Entities::<Score>::new(&cluster.seed);
     scores.host(MemoryStore::new()).await.unwrap();
@@ -194,6 +195,7 @@ async fn unchanged_results_are_not_repeated() {
 
 #[tokio::test(start_paused = true)]
 async fn effects_run_after_their_save_or_never() {
+    strict_tokio::expect_panics("the score is too high");
     for is_deferred in [false, true] {
         let cluster = Cluster::new().await;
         let scores = Entities::<Score>::new(&cluster.seed);

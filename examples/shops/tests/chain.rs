@@ -1,5 +1,7 @@
 //! The backends and tills of the example on the in-memory network, in virtual time.
 
+extern crate strict_tokio as tokio;
+
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::SystemTime;

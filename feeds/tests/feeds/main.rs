@@ -1,5 +1,7 @@
 //! Tests of feeds with whole nodes.
 
+extern crate strict_tokio as tokio;
+
 mod freshness;
 mod guest_reconnects;
 mod guest_rules;

@@ -31,6 +31,7 @@ fn endless(mut bridge: Bridge<String>) -> (Router, watch::Sender<()>) {
 
 #[tokio::test(start_paused = true)]
 async fn last_event_is_end_or_failure() {
+    strict_tokio::expect_panics("divide by zero");
     let router = bridge(&node().await)
         .events("ends", async |_, _: Empty| Ok(stream::iter([Ok::<_, Failure>("a\n\nb")])))
         .events("fails", async |_, _: Empty| Ok(stream::iter([Ok(1), Err(CallError::Overloaded), Ok(2)])))
@@ -88,6 +89,7 @@ async fn streams_are_limited_and_free_their_slots_at_once() {
 
 #[tokio::test(start_paused = true)]
 async fn stream_ends_with_its_credentials_also_while_it_is_stalled() {
+    strict_tokio::expect_panics("in authenticate");
     for (later, code) in [("revoked", "denied"), ("other", "unauthenticated"), ("panic", "failed")] {
         let token = Arc::new(Mutex::new("user"));
         let read = token.clone();

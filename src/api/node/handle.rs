@@ -20,6 +20,33 @@ use crate::util::tasks::spawn_boxed;
 
 /// A running node of a cluster, with its own QUIC endpoint. Cheap to clone.
 ///
+/// | to | use |
+/// |---|---|
+/// | start a node | [`member`](Self::member), [`builder`](Self::builder), [`ready`](Self::ready), [`is_ready`](Self::is_ready), [`join_report`](Self::join_report) |
+/// | stop it | [`shutdown`](Self::shutdown), [`drain`](Self::drain), [`before_drain`](Self::before_drain) |
+/// | serve a trait or a method | [`serve`](Self::serve), [`handle`](Self::handle), [`handle_inline`](Self::handle_inline) |
+/// | serve streams | [`handle_stream`](Self::handle_stream), [`handle_client_stream`](Self::handle_client_stream), [`handle_bidi_stream`](Self::handle_bidi_stream) |
+/// | call a method | [`call`](Self::call), [`multicall`](Self::multicall) |
+/// | call with streams | [`call_stream`](Self::call_stream), [`call_client_stream`](Self::call_client_stream), [`call_bidi_stream`](Self::call_bidi_stream) |
+/// | receive messages | [`mailbox`](Self::mailbox) |
+/// | run actors | [`spawn`](Self::spawn), [`spawn_pool`](Self::spawn_pool), [`supervisor`](Self::supervisor) |
+/// | find receivers by name or group | [`registry`](Self::registry), [`groups`](Self::groups) |
+/// | notice the end of a mailbox or node | [`monitor`](Self::monitor), [`monitor_until_dead`](Self::monitor_until_dead) |
+/// | see the members, and share values with them | [`membership`](Self::membership), [`gossip`](Self::gossip) |
+/// | elect a leader | [`election`](Self::election) |
+/// | manage sessions with other nodes | [`connect`](Self::connect), [`disconnect`](Self::disconnect), [`sessions`](Self::sessions), [`subscribe`](Self::subscribe), [`ping`](Self::ping), [`identify`](Self::identify) |
+/// | inspect this node | [`name`](Self::name), [`id`](Self::id), [`local_addr`](Self::local_addr), [`config`](Self::config), [`health`](Self::health), [`stats`](Self::stats) |
+/// | change cookies and certificates | [`trust`](Self::trust) |
+/// | write a library on top of a node | [`downgrade`](Self::downgrade), [`extension`](Self::extension), [`lease_clock`](Self::lease_clock) |
+#[cfg_attr(
+    feature = "guests",
+    doc = " | connect devices that you do not trust | [`gate`](Self::gate), [`guest`](Self::guest), [`set_credential`](Self::set_credential) |"
+)]
+#[cfg_attr(
+    feature = "tunnel",
+    doc = " | accept tunnels through HTTP | [`serve_tunnel`](Self::serve_tunnel), [`tunnel_addr`](Self::tunnel_addr) |"
+)]
+///
 /// Use [`Node::shutdown`] to stop a node gracefully. Dropping the last clone runs only the last phase of a shutdown: it
 /// closes the connections without waiting, so running calls fail.
 ///

@@ -47,6 +47,12 @@ pub(crate) async fn run(node: &Node, words: &[&str]) -> Result {
                 "queue" => queues.send(LATER, &line, &line).delay(delay).timeout(LONG).await?,
                 "entity" => reminders.get(&line).remind(line.clone(), delay).timeout(LONG).await?,
                 "outbox" => outbox(node).await?.send(LATER, &line, &line).delay(delay).timeout(LONG).await?,
+                "open-outbox" => {
+                    let outbox = outbox(node).await?;
+                    outbox.send(LATER, &line, &line).delay(delay).timeout(LONG).await?;
+                    // It stays open until the process ends.
+                    std::mem::forget(outbox);
+                }
                 _ => panic!("unknown sender {through}"),
             }
         }

@@ -25,6 +25,11 @@ macro_rules! with_store {
                 let $store = crate::own_store::complete::CompleteStore::default();
                 $work
             }
+            #[cfg(feature = "replicated")]
+            ["replicated"] => {
+                let $store = crate::replicated::store().await;
+                $work
+            }
             _ => panic!("unknown store {:?}", $words),
         }
     };

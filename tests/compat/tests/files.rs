@@ -13,6 +13,7 @@ use crate::since_0_1_1::edited_ticket;
 use crate::since_0_1_2::{expect_timer_and_named_state, save_timer_and_named_state, transfer};
 use crate::since_0_1_3::{expect_messages, store_messages, use_files_of_guests, write_files_of_guests};
 use crate::since_0_1_4::delays;
+use crate::since_0_1_5::store_before_a_step;
 
 const FILES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/files");
 
@@ -29,8 +30,7 @@ fn files_of_all_releases_open() {
         let (version, _) = line.split_once(' ').unwrap();
         println!("-- files of {version}");
         let cluster = Cluster::new();
-        output_of(Command::new("cp").arg("-R").arg(format!("{FILES}/{version}/.")).arg(cluster.path()));
-        output_of(Command::new("chmod").args(["-R", "go="]).arg(cluster.path()));
+        cluster.copy_from(&Path::new(FILES).join(version));
         read(&cluster, parse_version(version));
     }
 }
@@ -75,6 +75,10 @@ fn write(cluster: &Cluster, version: Version) {
     }
     if version >= [0, 1, 4] {
         node.run(format!("entities export {} sqlite", delays::KIND));
+    }
+    if version >= [0, 1, 5] {
+        store_before_a_step(cluster, Build::Released);
+    } else if version >= [0, 1, 4] {
         delays::store_locally(cluster, Build::Released);
     }
 }

@@ -15,6 +15,27 @@ use kit::ports::reserve_name;
 use serde_json::Value;
 use tempfile::TempDir;
 
+/// Declares two tests for each function: one with the released build as its first argument, and one with the current.
+macro_rules! in_both_orders {
+    ($($test:ident),* $(,)?) => {$(
+        mod $test {
+            use crate::harness::Build::{Current, Released};
+
+            #[test]
+            #[ignore = "run tests/compat/check.sh"]
+            fn released_first() {
+                super::$test(Released, Current);
+            }
+
+            #[test]
+            #[ignore = "run tests/compat/check.sh"]
+            fn current_first() {
+                super::$test(Current, Released);
+            }
+        }
+    )*};
+}
+
 /// Time after which a test stops waiting.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(90);
 
@@ -59,10 +80,20 @@ pub(crate) struct Cluster(TempDir);
 
 impl Cluster {
     pub(crate) fn new() -> Self {
-        let cluster = Self(tempfile::tempdir().unwrap());
+        let cluster = Self::without_cookie();
         let created = cluster.command(Build::Released, "distribute").args(["cookie", "new", "cookie"]).status();
         assert!(created.unwrap().success());
         cluster
+    }
+
+    pub(crate) fn without_cookie() -> Self {
+        Self(tempfile::tempdir().unwrap())
+    }
+
+    /// Adds copies of stored files, which only their owner can read.
+    pub(crate) fn copy_from(&self, directory: &Path) {
+        output_of(Command::new("cp").arg("-R").arg(directory.join(".")).arg(self.path()));
+        output_of(Command::new("chmod").args(["-R", "go="]).arg(self.path()));
     }
 
     pub(crate) fn path(&self) -> &Path {
@@ -83,16 +114,23 @@ impl Cluster {
             Build::Current => "PROGRAMS",
         };
         let programs = PathBuf::from(std::env::var_os(variable).expect("tests/compat/check.sh runs the tests"));
-        let mut command = Command::new(programs.join(program));
+        self.command_at(&programs.join(program))
+    }
+
+    pub(crate) fn command_at(&self, program: &Path) -> Command {
+        let mut command = Command::new(program);
         command.current_dir(self.path()).env_clear();
         command
     }
 
-    /// Starts a node with the options of `tests/compat/node/main.rs`. A name without a host gets a free port on loopback.
+    /// Starts a node with the options of `tests/compat/node/lib.rs`. A name without a host gets a free port on loopback.
     pub(crate) fn spawn(&self, build: Build, name: &str, options: &str) -> Process {
+        self.spawn_with(self.command(build, "compat-node"), build, name, options)
+    }
+
+    pub(crate) fn spawn_with(&self, mut command: Command, build: Build, name: &str, options: &str) -> Process {
         let name = if name.contains('@') { name.to_owned() } else { reserve_name(name) };
         let log = self.path().join(format!("{name}.log"));
-        let mut command = self.command(build, "compat-node");
         command.args([&name, "cookie=cookie"]).args(options.split_whitespace());
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(File::create(&log).unwrap());
         let mut child = command.spawn().unwrap();
@@ -121,7 +159,7 @@ impl Cluster {
 
 /// A node, which is killed on drop. `Display` writes its name.
 pub(crate) struct Process {
-    build: Build,
+    pub(crate) build: Build,
     pub(crate) name: String,
     child: Child,
     lines: Receiver<String>,

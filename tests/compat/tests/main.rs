@@ -6,26 +6,10 @@
 
 #![cfg(unix)]
 
-/// Declares two tests for each function: one with the released build as its first argument, and one with the current.
-macro_rules! in_both_orders {
-    ($($test:ident),* $(,)?) => {$(
-        mod $test {
-            use crate::harness::Build::{Current, Released};
+extern crate strict_tokio as tokio;
 
-            #[test]
-            #[ignore = "run tests/compat/check.sh"]
-            fn released_first() {
-                super::$test(Released, Current);
-            }
-
-            #[test]
-            #[ignore = "run tests/compat/check.sh"]
-            fn current_first() {
-                super::$test(Current, Released);
-            }
-        }
-    )*};
-}
+#[macro_use]
+mod harness;
 
 mod actors;
 mod before_0_1_1;
@@ -36,7 +20,6 @@ mod cluster;
 mod cut_pairs;
 mod files;
 mod guests;
-mod harness;
 mod large;
 mod lost_packets;
 mod rolling;
@@ -44,5 +27,6 @@ mod since_0_1_1;
 mod since_0_1_2;
 mod since_0_1_3;
 mod since_0_1_4;
+mod since_0_1_5;
 mod stored;
 mod tool;

@@ -2,10 +2,9 @@
 
 mod requests;
 
-use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, Once};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use distribute::error::StartError;
@@ -38,23 +37,6 @@ fn name(name: &str) -> Name<Event> {
 
 fn group(group: &str) -> Group<Event> {
     Group::parse(group).unwrap()
-}
-
-thread_local! {
-    static PANICS: Cell<usize> = const { Cell::new(0) };
-}
-
-/// Returns the number of panics on this thread, which runs all tasks of a test.
-fn panics() -> usize {
-    static HOOK: Once = Once::new();
-    HOOK.call_once(|| {
-        let previous = std::panic::take_hook();
-        std::panic::set_hook(Box::new(move |info| {
-            PANICS.with(|panics| panics.set(panics.get() + 1));
-            previous(info);
-        }));
-    });
-    PANICS.with(Cell::get)
 }
 
 /// A running node with its mailboxes.
@@ -117,7 +99,6 @@ pub(super) struct Run {
 impl Run {
     pub(super) fn new(seed: u64) -> Self {
         println!("SEED={seed}");
-        panics();
         Self {
             seed,
             rng: fastrand::Rng::with_seed(seed),
@@ -396,7 +377,6 @@ impl Run {
             self.remove_node(running);
         }
         self.model.sent.append(&mut self.send_results.lock().unwrap());
-        assert_eq!(panics(), 0, "SEED={}", self.seed);
     }
 
     fn is_running(&self, id: &NodeId) -> bool {

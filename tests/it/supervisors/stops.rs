@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use distribute::Restart;
 use distribute::actor::{Exit, Strategy};
+use distribute::error::{CallError, SendError};
 use kit::{millis, secs, within};
 use tokio::time::Instant;
 
@@ -46,13 +47,15 @@ async fn stop_timeout_of_zero_skips_stopping() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn child_that_calls_a_stopped_sibling_is_cancelled_and_keeps_its_mailbox() {
+async fn child_that_hangs_after_a_call_to_a_stopped_sibling_is_cancelled_and_keeps_its_mailbox() {
     let test = Fixture::new().await;
     let root = test.node.supervisor(Strategy::OneForAll).stop_timeout(secs(1));
     let [a, b] = test.children(&root, ["a", "b"]).await;
     test.once("b", Hook::Handler, async move {
         send(&a, Command::Panic).await;
-        a.address().call(Command::Ping).await.unwrap();
+        let called = a.address().call(Command::Ping).await;
+        assert!(matches!(called, Err(CallError::NotSent(SendError::Restarting(_)))), "{called:?}");
+        pending().await
     });
     send(&b, Command::Work).await;
     send(&b, Command::Note(1)).await;

@@ -4,6 +4,8 @@
 //! simulations for the CPU. A new process also holds the sockets of its parent until `exec`, which would fail the tests
 //! that expect a free port after a shutdown.
 
+extern crate strict_tokio as tokio;
+
 mod actors;
 mod deaths;
 mod election;

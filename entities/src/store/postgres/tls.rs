@@ -171,7 +171,7 @@ fn without_revoked(mut roots: Vec<CertificateDer<'static>>, revocations: &Revoca
     if revocations.is_empty() {
         return roots;
     }
-    let algorithms = distribute::__private::crypto().signature_verification_algorithms.all;
+    let algorithms = distribute::__companion::crypto().signature_verification_algorithms.all;
     let has_issuer_in = |root: &Certificate, issuers: &[Certificate]| {
         issuers.iter().any(|issuer| is_signed_by(root, issuer, algorithms))
     };

@@ -57,6 +57,7 @@ async fn workers_share_slow_jobs_within_their_concurrency() {
 
 #[tokio::test(start_paused = true)]
 async fn failing_message_blocks_only_its_key_and_becomes_a_dead_letter() {
+    strict_tokio::expect_panics("planned");
     let (_cluster, _host, queues) = start().await;
     let mut other = Inbox::of(&queues.consumer(NUMBERS, "other"));
     for (key, number) in [("error", 0), ("panic", 1), ("hang", 2), ("error", 3), ("good", 4)] {

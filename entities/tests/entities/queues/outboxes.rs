@@ -89,6 +89,7 @@ fn unit_test_reads_the_sent_messages() {
 
 #[tokio::test(start_paused = true)]
 async fn each_kind_of_method_stores_its_messages_before_a_crash() {
+    strict_tokio::expect_panics("planned");
     let cluster = Cluster::new().await;
     let (first, senders) = host_senders(&cluster, 2).await;
     let sender = senders.get("greeter");

@@ -16,7 +16,7 @@ pub(crate) const KIND: &str = "compat.reminder";
 const WORKER: &str = "worker.txt";
 
 /// A delay that does not end while these files are in use.
-const FIFTY_YEARS: u64 = 50 * 365 * 24 * 3600;
+pub(crate) const FIFTY_YEARS: u64 = 50 * 365 * 24 * 3600;
 
 /// Leaves the mark of a job in a store, and two delayed messages each in its queue and in the outbox of an entity.
 pub(crate) fn store(cluster: &Cluster, build: Build, store: &str) {

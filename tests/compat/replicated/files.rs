@@ -1,0 +1,112 @@
+//! The folder `replicated` in the files of each release, which `tests/compat/files/README.md` describes.
+
+use std::path::Path;
+use std::process::Command;
+
+use serde_json::{Value, json};
+
+use crate::harness::{Build, Cluster, Process, output_of, parse_version};
+use crate::site::{ALL, Site};
+
+const FILES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../files");
+
+/// Number of rows in the backup and in the file of the stopped voter. The killed ones have two more.
+const EARLY_ROWS: usize = 6;
+
+#[test]
+fn voters_and_backups_of_all_releases_open() {
+    let versions = include_str!("../releases").lines().filter_map(|line| line.split(' ').next());
+    let versions: Vec<_> = versions.filter(|version| parse_version(version) >= [0, 1, 5]).collect();
+    assert!(!versions.is_empty());
+    for version in versions {
+        println!("-- files of {version}");
+        read(&Path::new(FILES).join(version).join("replicated"));
+    }
+}
+
+/// `tests/compat/check.sh save-files` keeps the files.
+#[test]
+#[ignore = "run tests/compat/check.sh"]
+fn new_files_of_the_release_open() {
+    let site = write();
+    if let Some(directory) = std::env::var_os("COMPAT_SAVE_FILES") {
+        let target = Path::new(&directory).join("replicated");
+        output_of(Command::new("cp").arg("-R").arg(site.cluster.path()).arg(target));
+    }
+    read(site.cluster.path());
+}
+
+fn write() -> Site {
+    let mut site = Site::new(Build::Released);
+    site.write();
+    let host = site.handle(Build::Released);
+    host.run("entities host replicated");
+    host.run("entities append stored");
+    host.run("timers mute");
+    assert_eq!(host.run("timers host replicated"), Value::Null);
+    host.run("timers set");
+    assert_eq!(host.run("queues host replicated"), Value::Null);
+    host.run("queues send stored");
+    host.stop();
+
+    site.replace_disk(2);
+    site.write();
+    site.assert_settled();
+    site.process(0).run(format!("replicated backup {} backup.db", Site::file(0)));
+    site.stop(&[0]);
+    site.write();
+    site.kill(&[1, 2]);
+    site
+}
+
+fn read(files: &Path) {
+    // The stopped voter lags, so each of the killed ones must have all writes.
+    for (killed, late) in [(1, 2), (2, 1)] {
+        let mut site = copy(files, EARLY_ROWS + 2);
+        site.start(&[0, killed], Build::Current);
+        site.write();
+        site.start(&[late], Build::Current);
+        check_store(site);
+    }
+
+    let mut site = copy(files, EARLY_ROWS);
+    site.restore("backup.db", Build::Current);
+    check_store(site);
+
+    let site = copy(files, EARLY_ROWS + 2);
+    let node = site.node(Build::Current, "operator", "");
+    assert_eq!(node.run("replicated rows-of-backup backup.db"), json!(site.rows[..EARLY_ROWS]));
+    for (voter, len) in [(0, EARLY_ROWS), (1, EARLY_ROWS + 2), (2, EARLY_ROWS + 2)] {
+        node.run(format!("replicated backup {} {voter}.db", Site::file(voter)));
+        assert_eq!(node.run(format!("replicated rows-of-backup {voter}.db")), json!(site.rows[..len]));
+    }
+    std::fs::rename(site.cluster.path().join("backup.db"), site.cluster.path().join("entities.db")).unwrap();
+    check_content(node, "sqlite");
+}
+
+fn copy(files: &Path, rows: usize) -> Site {
+    let cluster = Cluster::without_cookie();
+    cluster.copy_from(files);
+    let mut site = Site::in_directory(cluster);
+    site.rows = (0..rows).map(Site::row).collect();
+    site
+}
+
+fn check_store(mut site: Site) {
+    site.write();
+    check_content(site.handle(Build::Current), "replicated");
+    site.assert_settled();
+    site.stop(&ALL);
+}
+
+fn check_content(host: Process, store: &str) {
+    host.run("ready");
+    host.run(format!("entities host {store}"));
+    host.run("entities append added");
+    host.run("entities expect stored added");
+    assert_eq!(host.run(format!("timers host {store}")), Value::Null);
+    host.run("timers wait");
+    assert_eq!(host.run(format!("queues host {store}")), Value::Null);
+    assert_eq!(host.run("queues receive stored"), json!(["stored"]));
+    host.stop();
+}
