@@ -19,6 +19,7 @@ mod slot;
 mod timers;
 
 use std::collections::BTreeSet;
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
@@ -63,6 +64,8 @@ struct Host {
     /// Shards and keys whose stored state is unreadable. They stay when a failed activation leaves memory.
     unreadable: Mutex<BTreeSet<(u16, Key)>>,
     activation_error: Mutex<Option<String>>,
+    /// Whether the last save has failed for lack of space.
+    is_store_full: AtomicBool,
     warnings: [WarningLimit; 3],
 }
 

@@ -332,6 +332,7 @@ impl Hosting {
             defers_from: watch::Sender::default(),
             unreadable: Mutex::default(),
             activation_error: Mutex::default(),
+            is_store_full: false.into(),
             warnings: Default::default(),
         });
         let mut methods = Methods { served, host: &host };

@@ -9,6 +9,7 @@ mod saving;
 use std::future::poll_fn;
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::task::Poll;
 use std::time::Duration;
 
@@ -75,6 +76,7 @@ impl Runner<'_> {
         let mut outcome = Ok(());
         while outcome.is_ok()
             && unsaved.replies.len().max(unsaved.after_save.len()) < MAX_REPLIES
+            && !self.expects_refusal(&unsaved)
             && let Some(job) = self.next_job(unsaved.deferral.as_ref().filter(|_| unsaved.replies.is_empty())).await
         {
             let span = job.span.clone();
@@ -84,6 +86,11 @@ impl Runner<'_> {
             Ok(()) => Rest::Idle(state),
             Err(Invalid) => Rest::Unloaded,
         }
+    }
+
+    /// Returns whether the store is likely to refuse a change. Later calls would see it, and so fail with it.
+    fn expects_refusal(self, unsaved: &Unsaved) -> bool {
+        unsaved.replies.len() > unsaved.reads && self.host.is_store_full.load(Ordering::Relaxed)
     }
 
     /// Answers the first refreshes in the queue, and forgets the state.
@@ -225,7 +232,9 @@ impl Runner<'_> {
             && unsaved.replies.is_empty()
             && unsaved.outgoing.is_empty();
         let deferral = self.defer().filter(|_| may_defer);
+        unsaved.is_from_method |= is_changed;
         if deferral.is_none() && (is_changed || unsaved.snapshot.is_some()) {
+            unsaved.reads += usize::from(!unsaved.is_from_method);
             unsaved.replies.push((reply, value));
         } else if let Err(rejection) = self.host.check_ownership(self.activation, self.host.shards.clock.now()) {
             return self.abort([reply], &rejection);

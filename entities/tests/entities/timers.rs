@@ -305,3 +305,26 @@ async fn store_without_timers_hosts_only_other_kinds() {
     assert_eq!(cluster.logs.get("a").append(1).await, Ok(1));
     assert_eq!(cluster.logs.stats().unwrap().counters.store_errors, 0);
 }
+
+#[tokio::test(start_paused = true)]
+async fn full_store_fails_no_read_of_an_entity_whose_timer_is_due() {
+    let site = Site::new(|hosting| hosting).await;
+    // The hook of the second key sets a time at each activation.
+    let keys = ["a", "sliding"];
+    for key in keys {
+        site.alarms.get(key).set(1, secs(5)).await.unwrap();
+    }
+    let full = Fault::Fail(StoreError::Full("injected".to_owned()));
+    site.store.set_faults(move |operation| matches!(operation, StoreOperation::Save(_)).then(|| full.clone()));
+    site.until_second(6).await;
+    for key in keys.repeat(200) {
+        let alarm = site.alarms.get(key);
+        let (before, write, after) = tokio::join!(alarm.rung(), alarm.set(2, secs(1)), alarm.rung());
+        assert_eq!([before, after], [Ok(vec![]), Ok(vec![])], "{key}");
+        assert!(write.unwrap_err().to_string().contains("full"));
+        sleep(millis(37)).await;
+    }
+    site.store.set_faults(|_| None);
+    sleep(secs(300)).await;
+    assert_eq!(site.alarms.get("a").rung().await, Ok(vec![1]));
+}

@@ -1,5 +1,6 @@
 //! Encoding and saving of the state of a busy entity.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use distribute::Effect;
@@ -11,7 +12,7 @@ use super::{Invalid, Runner};
 use crate::TARGET;
 use crate::context::{AfterSave, EntityContext};
 use crate::entity::Times;
-use crate::error::explain;
+use crate::error::{StoreError, explain};
 use crate::excess::Excess;
 use crate::host::activations::Reply;
 use crate::host::kind::{State, Value, catch_panic};
@@ -34,6 +35,10 @@ pub(super) struct Unsaved {
     pub(super) is_provisional: bool,
     /// Responses that depend on it.
     pub(super) replies: Vec<(Reply, Value)>,
+    /// The number of the first responses that precede each change by a method. A full store does not fail them.
+    pub(super) reads: usize,
+    /// Whether a method has a part in it, and not only the activation.
+    pub(super) is_from_method: bool,
     pub(super) after_save: Vec<AfterSave>,
     /// Messages for queues, which are saved together with it.
     pub(super) outgoing: Outgoing,
@@ -118,7 +123,7 @@ impl Runner<'_> {
 
     /// Saves a change, and responds to the calls that depend on it.
     pub(super) async fn save(self, unsaved: Unsaved, stored: &mut Option<Digest>) -> Result<(), Invalid> {
-        let Unsaved { snapshot, changes_timers, replies, after_save, outgoing, deferral, .. } = unsaved;
+        let Unsaved { snapshot, changes_timers, mut replies, reads, after_save, outgoing, deferral, .. } = unsaved;
         let Some(Snapshot { mut state, times }) = snapshot else { return Ok(()) };
         let due = self.host.timers.due(&self.activation.key, &times);
         if stored.is_none() && due.is_none() && state == self.fresh_default() {
@@ -132,9 +137,16 @@ impl Runner<'_> {
         } else if let Err(reason) = state.map_or(Ok(()), |state| self.check_readable(&state)) {
             Err(not_saved(&reason))
         } else {
-            self.write(TimedState { state: bytes, due }, outgoing, *stored, deferral.is_some())
-                .await
-                .map(|()| *stored = new)
+            let written = self.write(TimedState { state: bytes, due }, outgoing, *stored, deferral.is_some()).await;
+            let is_full = matches!(written, Err(Cause::Store(StoreError::Full(_))));
+            self.host.is_store_full.store(is_full, Ordering::Relaxed);
+            // The next activation repeats its own change.
+            if is_full && self.host.check_ownership(self.activation, self.host.shards.clock.now()).is_ok() {
+                for (reply, value) in replies.drain(..reads) {
+                    let _ = reply.send(Ok(value));
+                }
+            }
+            written.map(|()| *stored = new).map_err(|cause| self.rejection(cause))
         };
         // A watcher may have read a deferred change that is lost or undone. After a conflict, the store has another state.
         if !is_unchanged || deferral.is_some() {
@@ -183,7 +195,7 @@ impl Runner<'_> {
         outgoing: Outgoing,
         expected: Option<Digest>,
         is_answered: bool,
-    ) -> Result<(), Rejection> {
+    ) -> Result<(), Cause> {
         let TimedState { state, due } = new;
         let timer = match due {
             Some(due) => TimerChange::Set(due),
@@ -211,12 +223,12 @@ impl Runner<'_> {
         tokio::select! {
             biased;
             saved = save => saved,
-            () = self.activation.reached(Phase::Ended) => Err(self.host.moved_away()),
+            () = self.activation.reached(Phase::Ended) => Err(Cause::Fenced),
             never = watch_queue => never,
         }
     }
 
-    async fn write_with_messages(self, state: CheckedWrite, outgoing: Outgoing) -> Result<(), Rejection> {
+    async fn write_with_messages(self, state: CheckedWrite, outgoing: Outgoing) -> Result<(), Cause> {
         let shard = state.write.key.shard();
         let records = self.host.outbox.stamp(outgoing, shard, state.write.epoch, state.write.sequence).await;
         self.repeat(RecordWrite::with_state(state, records.clone()), false).await?;
@@ -254,13 +266,17 @@ impl Runner<'_> {
         self,
         write: impl batcher::Item<Output = SaveOutcome> + Clone,
         is_answered: bool,
-    ) -> Result<(), Rejection> {
+    ) -> Result<(), Cause> {
         let saved = self.host.shards.save(write, |_, effect| effect == Effect::NotDone && !is_answered).await;
-        saved.map_err(|failure| match failure.cause {
+        saved.map_err(|failure| failure.cause)
+    }
+
+    fn rejection(self, cause: Cause) -> Rejection {
+        match cause {
             Cause::Fenced => self.host.moved_away(),
-            Cause::Conflict => Rejection::Interrupted(format!("the change was not saved: {}", failure.cause)),
+            Cause::Conflict => Rejection::Interrupted(format!("the change was not saved: {cause}")),
             Cause::Store(error) => not_saved(&error.to_string()),
-        })
+        }
     }
 }
 
