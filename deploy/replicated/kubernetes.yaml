@@ -125,7 +125,7 @@ spec:
           secret:
             secretName: auction
             defaultMode: 0400
-  # Three times the size of the state, plus 200 MiB. The storage class must not be a network file system.
+  # Three to six times the size of a backup, plus 200 MiB. The storage class must not be a network file system.
   volumeClaimTemplates:
     - metadata:
         name: store

@@ -22,3 +22,6 @@ filters=tasks::wiped_voter
 replace store/replicated/file.rs 'let voter = random()?' \
     'let voter = if crate::lacks("random-id") { crate::Key::from(self.node.as_str()).shard().into() } else { random()? }'
 noticed random-id "$filters"
+
+filters=damage::voter_with_a_damaged_log
+disable receipt store/replicated/receipt.rs 'present >= synced' true

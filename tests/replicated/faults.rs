@@ -1,7 +1,5 @@
 //! Faults of voters and of their network.
 
-use std::fs;
-
 use distribute::sim::Conditions;
 use distribute_entities::StoreError;
 use distribute_entities::store::{Change, Store};
@@ -169,20 +167,4 @@ async fn large_saves_delay_no_lease_and_start_no_election() {
     print_measurement(format!("{service:?}"));
     assert!(service.pause <= millis(2500) && service.errors == 0, "{service:?}");
     assert_eq!(site.leader().await, before);
-}
-
-#[tokio::test(start_paused = true)]
-async fn voter_from_an_old_disk_image_catches_up() {
-    let mut site = Site::new().await;
-    let follower = site.follower().await;
-    let image = site.root.path().join("image");
-    site.stop(&[follower]).await;
-    fs::copy(site.path(follower), &image).unwrap();
-    site.start_all(&[follower], &VOTERS, Mode::OpenExisting).await;
-    put(&site.store(CLIENT), "a", "later").await;
-    site.assert_equal_states(&VOTERS).await;
-    site.stop(&[follower]).await;
-    fs::copy(&image, site.path(follower)).unwrap();
-    site.start_all(&[follower], &VOTERS, Mode::OpenExisting).await;
-    site.assert_equal_states(&VOTERS).await;
 }

@@ -4,11 +4,12 @@ use std::fs;
 use std::path::Path;
 
 use distribute_entities::{ReplicatedStore, SqliteStore, StoreError};
+use kit::{secs, within};
 
 use crate::site::{Mode, Site, VOTERS, claim_shards, connect, get, names, put, save};
 
 /// Returns a site whose only voter has stopped.
-async fn stopped_voter() -> Site {
+pub(crate) async fn stopped_voter() -> Site {
     let mut site = Site::empty().await;
     site.start_all(&[1], &[1], Mode::Open).await;
     put(&site.store(1), "a", "first").await;
@@ -18,10 +19,10 @@ async fn stopped_voter() -> Site {
     site
 }
 
-async fn rejection(site: &Site, host: u8, path: &Path) -> StoreError {
+pub(crate) async fn rejection(site: &Site, host: u8, path: &Path) -> StoreError {
     let before = fs::read(path).ok();
     let node = site.start_node(host).await;
-    let error = ReplicatedStore::open(&node, path, names(&[host])).await.unwrap_err();
+    let error = within(secs(30), ReplicatedStore::open(&node, path, names(&[host]))).await.unwrap_err();
     node.shutdown().await;
     assert!(fs::read(path).ok() == before, "the file has changed after: {error}");
     error
@@ -61,11 +62,58 @@ async fn foreign_damaged_and_newer_files_are_rejected() {
 #[tokio::test(start_paused = true)]
 async fn file_of_another_node_and_a_wrong_path_are_rejected() {
     let site = stopped_voter().await;
-    assert!(rejection(&site, 2, &site.path(1)).await.to_string().contains("belongs to the node n@10.0.0.1"));
-    for path in [site.directory(2), site.directory(2).join("unmounted/store.db")] {
+    let mistakes = [
+        (site.path(1), "belongs to the node n@10.0.0.1:4370, and not to n@10.0.0.2:4370; start this node under that"),
+        (site.directory(2), "is a directory; name a file in it"),
+        (site.directory(2).join("unmounted/store.db"), "is missing; create or mount it"),
+    ];
+    for (path, text) in mistakes {
         let error = rejection(&site, 2, &path).await;
-        assert!(matches!(error, StoreError::InvalidLocation(_)), "{error}");
+        assert!(matches!(&error, StoreError::InvalidLocation(reason) if reason.contains(text)), "{error}");
     }
+    assert!(!site.root.path().join("2-voter").exists());
+}
+
+#[cfg(unix)]
+#[tokio::test(start_paused = true)]
+async fn links_to_a_file_that_does_not_exist_yet_share_its_lock() {
+    use std::os::unix::fs::symlink;
+
+    let mut site = Site::empty().await;
+    symlink("../3/store.db", site.path(2)).unwrap();
+    symlink(site.path(2), site.path(1)).unwrap();
+    site.directory(3);
+    site.start_all(&[1], &[1], Mode::Open).await;
+    let node = site.start_node(2).await;
+    for host in [1, 2, 3] {
+        let error = ReplicatedStore::open(&node, site.path(host), names(&[2])).await.unwrap_err();
+        assert!(error.to_string().contains("locked by another voter"), "{host}: {error}");
+    }
+}
+
+#[cfg(unix)]
+#[tokio::test(start_paused = true)]
+async fn file_that_has_parted_from_its_log_or_may_do_so_is_rejected() {
+    let mut site = stopped_voter().await;
+    let link = site.root.path().join("link.db");
+    fs::hard_link(site.path(1), &link).unwrap();
+    assert!(rejection(&site, 1, &site.path(1)).await.to_string().contains("remove the other links"));
+    fs::remove_file(link).unwrap();
+
+    site.start_all(&[1], &[1], Mode::OpenExisting).await;
+    site.kill(&[1]).await;
+    let image = site.image(1);
+    fs::remove_file(site.path(1)).unwrap();
+    assert!(rejection(&site, 1, &site.path(1)).await.to_string().contains("is left without its database"));
+    assert!(site.image(1)["-wal"] == image["-wal"]);
+
+    // The file of a `SqliteStore` has no receipt.
+    let plain = SqliteStore::open(site.path(2)).await.unwrap();
+    put(&plain, "a", "only in the log").await;
+    for suffix in ["", "-shm"] {
+        fs::copy(site.file(2, suffix), site.file(3, suffix)).unwrap();
+    }
+    assert!(rejection(&site, 3, &site.path(3)).await.to_string().contains("was removed after a crash"));
 }
 
 #[tokio::test(start_paused = true)]

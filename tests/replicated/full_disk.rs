@@ -4,8 +4,9 @@ use std::fs::{self, File};
 use std::path::PathBuf;
 
 use distribute::Bytes;
+use distribute::sim::Conditions;
 use distribute_entities::{Queue, Queues, StoreError};
-use kit::{secs, until};
+use kit::{ip, millis, secs, until};
 use tokio::time::sleep;
 
 use crate::load::Load;
@@ -93,5 +94,33 @@ async fn queue_that_fills_all_disks_is_consumed_and_accepts_messages_again() {
         assert_eq!(jobs.len(), sent);
         worker.abort();
         site.settle().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+#[ignore = "needs small file systems"]
+async fn member_with_a_full_disk_or_a_slow_path_does_not_fill_the_other_disks() {
+    for is_full in [true, false] {
+        let site = site_on_small_disks().await;
+        let store = site.store(CLIENT);
+        claim_shards(&store).await;
+        let (_, leader) = site.leader().await;
+        let follower = site.follower().await;
+        let set_rate = |rate| {
+            let conditions = Conditions::default().latency(millis(1)).bandwidth(rate);
+            site.world.network.set_conditions_between(ip(leader), ip(follower), conditions);
+        };
+        let filler = is_full.then(|| fill(&site, follower));
+        set_rate(if is_full { 100_000_000 } else { 500_000 });
+        for sequence in 1..=300 {
+            save(&store, &(sequence % 10).to_string(), sequence, 1 << 20).await.unwrap();
+            sleep(millis(100)).await;
+        }
+        let size = site.path(leader).metadata().unwrap().len() >> 20;
+        assert!(size <= 64, "the file of the leader has {size} MiB");
+        filler.into_iter().for_each(|filler| fs::remove_file(filler).unwrap());
+        set_rate(100_000_000);
+        site.settle().await;
+        site.assert_equal_states(&VOTERS).await;
     }
 }

@@ -2,6 +2,8 @@
 
 extern crate strict_tokio as tokio;
 
+mod backups;
+mod damage;
 mod disks;
 mod faults;
 mod files;
@@ -11,10 +13,12 @@ mod handles;
 mod history;
 mod hosts;
 mod load;
+mod mounts;
 mod operations;
 #[cfg(feature = "search")]
 mod random;
 mod released;
 mod site;
+mod slow_paths;
 mod snapshots;
 mod tasks;

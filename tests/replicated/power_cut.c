@@ -1,7 +1,8 @@
 // Keeps a copy of each file `store.db*` as of its last sync, with the suffix `.synced`. A file `off` in the same directory
 // stops that, as a power cut would, and a file `stall` there lets each sync wait. With a file `slow`, each sync takes a
-// millisecond for each of its bytes. Load it with LD_PRELOAD.
+// millisecond for each of its bytes. With a file `full`, these files cannot grow. Load it with LD_PRELOAD.
 #define _GNU_SOURCE
+#include <errno.h>
 #include <fcntl.h>
 #include <limits.h>
 #include <stdio.h>
@@ -32,9 +33,21 @@ static int is_tracked(const char *path) {
 #define MAX_FILES 4096
 static struct { off_t start, end; } written[MAX_FILES];
 
+static int lacks_space(int file, off_t end) {
+    char link[32], path[PATH_MAX] = {0};
+    struct stat status;
+    if (fstat(file, &status) != 0 || end <= status.st_size) return 0;
+    snprintf(link, sizeof link, "/proc/self/fd/%d", file);
+    return readlink(link, path, sizeof path - 1) > 0 && is_tracked(path) && has_neighbour(path, "full");
+}
+
 ssize_t pwrite64(int file, const void *bytes, size_t size, off_t start) {
     if (file >= MAX_FILES) abort();
     off_t end = start + size;
+    if (lacks_space(file, end)) {
+        errno = ENOSPC;
+        return -1;
+    }
     if (written[file].end == 0 || start < written[file].start) written[file].start = start;
     if (end > written[file].end) written[file].end = end;
     return syscall(SYS_pwrite64, file, bytes, size, start);

@@ -39,6 +39,9 @@ pub(crate) enum Mode {
     OpenExisting,
 }
 
+/// The files of a voter, by their suffix.
+pub(crate) type Image = BTreeMap<&'static str, Vec<u8>>;
+
 struct Process {
     node: Node,
     /// The call of `open`, until a test has its result.
@@ -105,6 +108,10 @@ impl Site {
 
     pub(crate) fn path(&self, host: u8) -> PathBuf {
         self.directory(host).join("store.db")
+    }
+
+    pub(crate) fn file(&self, host: u8, suffix: &str) -> PathBuf {
+        self.directory(host).join(format!("store.db{suffix}"))
     }
 
     pub(crate) fn node(&self, host: u8) -> &Node {
@@ -175,20 +182,53 @@ impl Site {
 
     /// Ends nodes without a further packet. With `power_cut.c`, their files also lose all changes since their last sync.
     pub(crate) async fn crash(&mut self, hosts: &[u8]) {
+        // A voter continues for a moment after `off`, and takes its ignored syncs for real ones.
+        let receipts: Vec<_> = hosts.iter().map(|host| fs::read(self.file(*host, "-receipt"))).collect();
         for &host in hosts {
             File::create(self.directory(host).join("off")).unwrap();
             self.world.network.kill(ip(host));
             self.processes.remove(&host).unwrap().opening.inspect(JoinHandle::abort);
         }
-        for &host in hosts {
+        for (&host, receipt) in hosts.iter().zip(receipts) {
             let directory = self.directory(host);
             let is_closed =
                 || File::open(directory.join("store.db-voter")).map_or(true, |lock| lock.try_lock().is_ok());
             until("the file is closed", is_closed).await;
-            if std::env::var_os("POWER_CUTS").is_some() {
+            if has_power_cuts() {
                 return_to_last_sync(&directory);
+                fs::write(self.file(host, "-receipt"), receipt.unwrap_or_default()).unwrap();
             }
             fs::remove_file(directory.join("off")).unwrap();
+        }
+    }
+
+    /// Like [`Site::crash`], but always leaves the write-ahead logs, as killed processes do.
+    pub(crate) async fn kill(&mut self, hosts: &[u8]) {
+        let images: Vec<_> = hosts.iter().map(|host| self.image(*host)).collect();
+        self.crash(hosts).await;
+        if !has_power_cuts() {
+            hosts.iter().zip(&images).for_each(|(host, image)| self.restore_image(*host, image));
+        }
+    }
+
+    /// Reads the files of a host. At most one transaction runs meanwhile, so this order gives a state that a kill could leave.
+    pub(crate) fn image(&self, host: u8) -> Image {
+        let read = |suffix| Some((suffix, fs::read(self.file(host, suffix)).ok()?));
+        ["-receipt", "", "-wal"].into_iter().filter_map(read).collect()
+    }
+
+    pub(crate) fn restore_image(&self, host: u8, image: &Image) {
+        self.wipe(host);
+        for (suffix, content) in image {
+            fs::write(self.file(host, suffix), content).unwrap();
+        }
+    }
+
+    /// Limits the paths between a host and the voters.
+    pub(crate) fn set_rate(&self, host: u8, bytes_per_second: u64) {
+        let conditions = Conditions::default().latency(millis(1)).bandwidth(bytes_per_second);
+        for voter in VOTERS {
+            self.world.network.set_conditions_between(ip(voter), ip(host), conditions.clone());
         }
     }
 
@@ -259,6 +299,10 @@ impl Site {
         until("equal states", || hosts.iter().all(|host| tables(&self.path(*host)) == first())).await;
         assert!(!first().is_empty());
     }
+}
+
+pub(crate) fn has_power_cuts() -> bool {
+    std::env::var_os("POWER_CUTS").is_some()
 }
 
 fn return_to_last_sync(directory: &Path) {

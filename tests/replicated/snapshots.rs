@@ -2,7 +2,7 @@
 
 use distribute::sim::Conditions;
 use distribute_entities::SqliteStore;
-use kit::{ip, millis, until};
+use kit::{millis, until};
 
 use crate::site::{CLIENT, Mode, Site, VOTERS, claim_shards, connect, put, save};
 
@@ -29,19 +29,12 @@ pub(crate) async fn write_mib(site: &Site, key: &str, count: u64) {
 }
 
 /// Returns a store with 6 MiB of state, to whose node `slow` a snapshot takes about 30 s.
-async fn site_with_slow_path(slow: u8) -> Site {
+pub(crate) async fn site_with_slow_path(slow: u8) -> Site {
     let site = Site::new().await;
     claim_shards(&site.store(CLIENT)).await;
     save(&site.store(CLIENT), "state", 1, 6 * MIB).await.unwrap();
-    set_rate(&site, slow, 200_000);
+    site.set_rate(slow, 200_000);
     site
-}
-
-fn set_rate(site: &Site, host: u8, bytes_per_second: u64) {
-    for voter in VOTERS {
-        let conditions = Conditions::default().latency(millis(1)).bandwidth(bytes_per_second);
-        site.world.network.set_conditions_between(ip(voter), ip(host), conditions);
-    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -71,7 +64,7 @@ async fn writes_during_a_slow_snapshot_need_no_second_one() {
     write_mib(&site, "a", 40).await;
     site.await_stall(1, "n@10.0.0.3:4370 is behind").await;
     assert!(has_snapshot_file(&site, 3));
-    set_rate(&site, 3, 100_000_000);
+    site.set_rate(3, 100_000_000);
     site.opened(3).await.unwrap();
     assert!(log(&site, 3).1 >= 32, "the voter has received the writes as entries");
     site.assert_equal_states(&VOTERS).await;

@@ -258,3 +258,44 @@ async fn old_backup_beside_a_running_store_is_rejected_and_unchanged() {
     }
     assert_eq!(get(&site.store(CLIENT), "a").await.unwrap(), "second");
 }
+
+#[tokio::test(start_paused = true)]
+async fn shorter_list_waits_for_a_working_majority() {
+    const FIVE: [u8; 5] = [1, 2, 3, 4, 5];
+    for (old, new, lost) in [(&VOTERS[..], &[3][..], &[3][..]), (&FIVE, &[3, 4, 5], &[4, 5])] {
+        for has_new_disks in [true, false] {
+            let mut site = Site::empty().await;
+            site.start_all(old, old, Mode::Open).await;
+            put(&site.store(1), "a", "first").await;
+            let kept: Vec<_> = old.iter().copied().filter(|host| !lost.contains(host)).collect();
+            site.stop(old).await;
+            lost.iter().for_each(|host| site.wipe(*host));
+            for &host in if has_new_disks { old } else { &kept } {
+                site.start(host, new, Mode::OpenExisting).await;
+            }
+            sleep(secs(30)).await;
+            put(&site.opened(1).await.unwrap(), "b", "second").await;
+            if !has_new_disks {
+                site.start_all(lost, new, Mode::OpenExisting).await;
+            }
+            site.settle().await;
+            site.stop(&[1, 2]).await;
+            assert_eq!(get(&site.opened(3).await.unwrap(), "a").await.unwrap(), "first");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn two_stores_in_one_cluster_are_reported() {
+    let mut site = Site::empty().await;
+    let lists = [VOTERS, [4, 5, 6]];
+    for list in lists {
+        for host in list {
+            site.start(host, &list, Mode::Open).await;
+        }
+    }
+    site.await_stall(1, "a second store, on n@10.0.0.4:4370, n@10.0.0.5:4370, n@10.0.0.6:4370").await;
+    site.await_stall(5, "a second store, on n@10.0.0.1:4370").await;
+    site.stop(&lists[1]).await;
+    site.settle().await;
+}

@@ -3,14 +3,16 @@
 //! | part | modules |
 //! |---|---|
 //! | values | `format` for files, `protocol` for calls, `operation` for both, and `raft` for openraft |
-//! | a file | `file` checks and creates it, `schema` has its tables, `checksum` and `verifier` find damage, and `disk` runs its transactions |
-//! | a voter | `voter` joins `log`, `state`, `snapshot` and `network`; `upkeep` is its periodic work |
-//! | a node with a file | `server` has its methods, and `driver` its task, which follows the `rules` |
+//! | a file | `file` checks and creates it, `connections` opens it, `schema` has its tables, `checksum`, `verifier` and `receipt` find damage, and `disk` runs its transactions |
+//! | a voter | `voter` joins `log`, `state`, `snapshot` and `network`, which has `contacts` and `transfers`; `upkeep` is its periodic work |
+//! | a node with a file | `server` has its methods, and `driver` its task, which follows the `rules`, and reports the `findings` of `witness` and `rivals` too |
 //! | a handle | `client` calls the leader that `survey` has found |
 
 mod backup;
 mod checksum;
 mod client;
+mod connections;
+mod contacts;
 mod disk;
 mod driver;
 mod file;
@@ -21,6 +23,8 @@ mod network;
 mod operation;
 mod protocol;
 mod raft;
+mod receipt;
+mod rivals;
 mod rules;
 mod schema;
 mod server;
@@ -31,10 +35,12 @@ mod state;
 mod survey;
 #[cfg(test)]
 mod tests;
+mod transfers;
 mod upkeep;
 mod verifier;
 mod voter;
 mod window;
+mod witness;
 
 use std::fmt;
 use std::path::Path;
@@ -49,7 +55,8 @@ use self::client::{Client, unexpected};
 use self::operation::{Action, MAX_WRITE_SIZE, Output, Query};
 use self::rules::List;
 use self::start::Arguments;
-use super::sqlite::{absolute, stopped};
+use super::sqlite::opening::absolute;
+use super::sqlite::stopped;
 use super::{
     Change, CheckedWrite, KeyScan, Record, RecordRemoval, RecordScan, RecordWrite, Row, SaveOutcome, Store, TimedState,
     TimerScan, Write, impl_store,
@@ -83,12 +90,13 @@ use crate::key::Key;
 /// is missing, behind or full, usually after a few seconds. A node without a file reports only why it reaches no leader.
 ///
 /// # The list
-/// A cluster has one such store. Its *list* has the names of 1, 3 or 5 nodes. A node outside its list creates no file.
+/// A cluster has one such store, and the health reports a second one. Its *list* has the names of 1, 3 or 5 nodes. A node outside its list creates no file.
 ///
 /// - **Creation.** A store is created when all listed nodes run with the same list, none has a store, and no other node
-///   uses one. If one of them has the file of a [`SqliteStore`](super::SqliteStore), the store gets its content.
+///   uses one. If one of them has the file of a [`SqliteStore`](super::SqliteStore), the store gets its content,
+///   but not its views and triggers.
 /// - **Change.** The leader adopts its own list when a quorum of the present voters and one of the listed nodes run with it,
-///   and each added node has caught up. Until then, a voter remains one even if it is missing from its own list.
+///   and each added node and a quorum of the list have caught up. Until then, a voter remains one even if it is missing from its own list.
 /// - **Replacement.** A voter that starts without its file receives a copy, and then votes again.
 ///
 /// If the voters have lost their files, `open` cannot tell that from the first start. So use
@@ -102,11 +110,17 @@ use crate::key::Key;
 /// Each row of the file has a checksum, and each index a copy. Each operation verifies the parts that it uses, and each start
 /// the whole file. A voter whose file fails stops voting, and tries again with growing pauses.
 ///
+/// A voter notes its commits in `shop.db-receipt`, and does not start with a file that has fewer, for example after damage to
+/// `shop.db-wal`. A power cut can lose the last seconds of that note. If all files return from an old image, the voter starts,
+/// and the health of all voters names it until its disk is replaced.
+///
 /// # Limits
-/// - A disk needs three times the size of the state, for the transfer of a copy. Unless a quorum also has 128 MiB of free
+/// - A disk needs three times the size of the state, for the transfer of a copy. With its second indexes, the state takes up to
+///   twice the size of a backup if the states of the entities are as small as their keys. Unless a quorum also has 128 MiB of free
 ///   space, writes that add data fail with [`StoreError::Full`]. Leases, acknowledgements and deletions continue. Under a
 ///   quota that the file system does not report as its size, a full voter stops instead.
-/// - A voter that receives a copy catches up only if less than 1 GiB is written meanwhile.
+/// - A voter that receives a copy catches up only if the leader keeps the writes of that time. It keeps 32 MiB, and up to 1 GiB
+///   while its disk also has space for the copy and for new data.
 /// - One write has at most 16 MiB less 64 KiB.
 /// - An election needs a quorum whose disks sync within a second.
 /// - The voters need fast paths to each other, as within one region. Each node needs a path to each voter.
@@ -124,8 +138,10 @@ impl ReplicatedStore {
     /// # Errors
     /// The file is unchanged after each error.
     /// - [`StoreError::InvalidLocation`] for an invalid list, a missing directory, or the file of another node. Also for the
-    ///   file of a `SqliteStore`, if this node is outside its list or a listed node already has a store.
-    /// - [`StoreError::InvalidContent`] or [`StoreError::NewerFormat`] for a file that is foreign, damaged or too new.
+    ///   file of a `SqliteStore`, if this node is outside its list or a listed node already has a store. Also for a file that has
+    ///   parted from its `-wal`, or can do so because it is mounted alone or has several hard links.
+    /// - [`StoreError::InvalidContent`] or [`StoreError::NewerFormat`] for a file that is foreign, damaged or too new, or that
+    ///   has lost commits.
     /// - [`StoreError::Unavailable`] if another voter or a `SqliteStore` has the file open.
     /// - [`StoreError::Denied`] without the permission for the file, if the node is a guest or stops, if it has opened the store with other
     ///   arguments, or if its [`max_message_size`](distribute::Config::max_message_size) is below the default.
@@ -157,13 +173,13 @@ impl ReplicatedStore {
     }
 
     /// Copies the file of a running or stopped voter to a new file for [`SqliteStore`](super::SqliteStore). The copy gets its
-    /// name when it is complete and on the disk.
+    /// name when it is complete and on the disk. The volume of the voter may be read-only, and its file may have lost commits.
     ///
     /// It has each write in the log of that voter, including unconfirmed ones. A voter that is behind lacks confirmed writes.
     /// Of the backups of a stopped quorum, the newest one has them all.
     ///
     /// To restore it, stop all nodes, delete the files of all present and former voters, and put the copy in the place of one
-    /// voter's file.
+    /// voter's file. The restore verifies a digest, as [`SqliteStore::backup`](super::SqliteStore::backup) describes.
     ///
     /// # Errors
     /// [`StoreError`] if the target exists or cannot be written, or if the file is damaged or has not received the state yet.

@@ -1,6 +1,9 @@
 //! A store in a file of SQLite.
 
+pub(super) mod backup;
+pub(super) mod digest;
 pub(super) mod files;
+pub(super) mod opening;
 mod reserve;
 pub(super) mod room;
 pub(super) mod tables;
@@ -12,25 +15,22 @@ use std::time::Duration;
 
 use distribute::Bytes;
 use rusqlite::config::DbConfig;
-use rusqlite::{Connection, ErrorCode, OpenFlags, TransactionBehavior};
+use rusqlite::{Connection, ErrorCode, TransactionBehavior};
 use tokio::sync::Mutex;
 use tokio::task::spawn_blocking;
 
 use self::files::Files;
+use self::opening::{Format, IfMissing, absolute, connect, connect_checked, open_error};
 use self::room::{Purpose, Room};
 use self::tables::Tables;
 use self::write_lock::WriteLock;
 use super::{
     Change, CheckedWrite, KeyScan, Record, RecordRemoval, RecordScan, RecordWrite, Row, SaveOutcome, Store, SyncFuture,
-    TimedState, TimerScan, Write, check_format, impl_store,
+    TimedState, TimerScan, Write, impl_store,
 };
 use crate::error::StoreError;
 use crate::key::Key;
 use crate::{BoxFuture, TARGET};
-
-pub(super) const FORMAT_TABLE: &str = "
-    CREATE TABLE distribute_entities_format (version INTEGER NOT NULL) STRICT;
-    INSERT INTO distribute_entities_format VALUES (1);";
 
 /// Time between two attempts to get the lock of the file. SQLite's own delays grow, so a busy process would keep it.
 const LOCK_INTERVAL: Duration = Duration::from_micros(500);
@@ -38,6 +38,10 @@ const LOCK_ATTEMPTS: i32 = 3000;
 
 /// Size of the smallest database, in bytes.
 const MIN_FILE_SIZE: u64 = 512;
+
+pub(super) const FORMAT_TABLE: &str = "
+    CREATE TABLE distribute_entities_format (version INTEGER NOT NULL) STRICT;
+    INSERT INTO distribute_entities_format VALUES (1);";
 
 /// A store in one file, which the processes of one machine can share. Cheap to clone.
 ///
@@ -54,6 +58,10 @@ const MIN_FILE_SIZE: u64 = 512;
 /// While nodes use the store, a plain copy of `rooms.db` lacks recent changes, so use [`backup`](Self::backup). After a
 /// graceful shutdown of all these nodes, `rooms.db` is complete. The other two files remain until the last clone of the
 /// store is dropped.
+///
+/// **After a crash, `rooms.db-wal` has confirmed changes.** So mount the directory instead of the file, and move a backup
+/// to another place. The store logs a warning if it can tell that the two files may part: if `rooms.db` is a mount point or
+/// has several hard links, or if only one of them is left.
 ///
 /// # A full disk
 /// A fourth file, `rooms.db-reserve`, has no data. It occupies a little more than 2 MiB, plus the space that SQLite
@@ -103,17 +111,11 @@ impl Drop for Handle {
     }
 }
 
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum IfMissing {
-    Create,
-    Fail,
-}
-
 impl SqliteStore {
     /// Opens a store. Creates the file if it does not exist, but not its directory.
     ///
     /// # Errors
-    /// [`StoreError`] if the file cannot be opened, has other content, or has a newer format. It is unchanged then.
+    /// [`StoreError`] if the file cannot be opened, has other content, is a damaged backup, or has a newer format. It is unchanged then.
     pub async fn open(path: impl AsRef<Path>) -> Result<Self, StoreError> {
         let path = absolute(path)?;
         Self::open_boxed(path, IfMissing::Create).await
@@ -135,6 +137,9 @@ impl SqliteStore {
     /// To restore it, stop all hosts, and put the copy in the place of the store. **First remove all three
     /// [files](Self#files) of the store**, because SQLite would apply the old log to the copy.
     ///
+    /// The copy has a digest, which the first store that opens it verifies. That ends the protection, so inspect only
+    /// copies of a backup. A backup also deletes the partial files of killed ones in the directory of its target.
+    ///
     /// ```
     /// use distribute_entities::{SqliteStore, StoreError};
     ///
@@ -153,17 +158,24 @@ impl SqliteStore {
         let target = absolute(path)?;
         let files = self.files.clone();
         let backup = move || {
-            files.backup(&target, |copy| {
+            files.check().map_err(StoreError::InvalidLocation)?;
+            backup::write(&files.path, &target, |copy| {
                 let source = connect(&files.path, IfMissing::Fail).map_err(|error| store_error(&files.path, &error))?;
-                files::copy_database(&source, copy).map_err(|error| store_error(&target, &error))
+                backup::copy_database(&source, copy).map_err(|error| store_error(&target, &error))
             })
         };
         spawn_blocking(backup).await.map_err(stopped)?
     }
 
     fn open_boxed(path: PathBuf, if_missing: IfMissing) -> SyncFuture<'static, Result<Self, StoreError>> {
-        let open = move || room::open(&path, || Self::open_blocking(path.clone(), if_missing));
-        Box::pin(async move { spawn_blocking(open).await.map_err(stopped)? })
+        Box::pin(async move {
+            let checked = path.clone();
+            if let Some(reason) = spawn_blocking(move || files::separation(&checked)).await.map_err(stopped)? {
+                tracing::warn!(target: TARGET, reason, "store can lose confirmed changes");
+            }
+            let open = move || room::open(&path, || Self::open_blocking(path.clone(), if_missing));
+            spawn_blocking(open).await.map_err(stopped)?
+        })
     }
 
     fn open_blocking(path: PathBuf, if_missing: IfMissing) -> Result<Self, StoreError> {
@@ -176,47 +188,30 @@ impl SqliteStore {
         // A reader first, because the write lock may be taken for long.
         for behavior in [TransactionBehavior::Deferred, TransactionBehavior::Immediate] {
             let transaction = writer.transaction_with_behavior(behavior).map_err(failed)?;
-            let tables: Vec<String> = column(&transaction, "SELECT name FROM sqlite_schema").map_err(failed)?;
-            if tables.iter().any(|table| table == "distribute_entities_format") {
-                check_format(&column(&transaction, "SELECT version FROM distribute_entities_format").map_err(failed)?)?;
-                break;
-            } else if tables.iter().any(|table| table == "distribute_store_format") {
-                let reason = format!("{}: file of a voter; convert it with `ReplicatedStore::backup`", path.display());
-                return Err(StoreError::InvalidContent(reason));
-            } else if let Some(table) = tables.first() {
-                let reason = format!("{}: database of another program, with the table {table:?}", path.display());
-                return Err(StoreError::InvalidContent(reason));
-            } else if if_missing == IfMissing::Fail {
-                return Err(no_store());
-            } else if matches!(behavior, TransactionBehavior::Immediate) {
-                transaction.execute_batch(FORMAT_TABLE).map_err(failed)?;
-                transaction.execute_batch(tables::FIRST_TABLES).map_err(failed)?;
-                transaction.commit().map_err(failed)?;
+            match opening::format(&path, &transaction)? {
+                Format::Plain => {
+                    digest::verify(&path, &transaction)?;
+                    break;
+                }
+                Format::Voter => {
+                    let path = path.display();
+                    let reason = format!("{path}: file of a voter; convert it with `ReplicatedStore::backup`");
+                    return Err(StoreError::InvalidContent(reason));
+                }
+                Format::Empty if if_missing == IfMissing::Fail => return Err(no_store()),
+                Format::Empty if matches!(behavior, TransactionBehavior::Immediate) => {
+                    transaction.execute_batch(FORMAT_TABLE).map_err(failed)?;
+                    transaction.execute_batch(tables::FIRST_TABLES).map_err(failed)?;
+                    transaction.commit().map_err(failed)?;
+                }
+                Format::Empty => {}
             }
-        }
-        // This statement does not call the busy handler if that could deadlock with another process.
-        let mut attempts = 0;
-        while let Err(error) = column::<String>(&writer, "PRAGMA journal_mode = WAL") {
-            if error.sqlite_error_code() != Some(ErrorCode::DatabaseBusy) || attempts == 10 {
-                return Err(failed(error));
-            }
-            attempts += 1;
-            std::thread::sleep(Duration::from_millis(10 * attempts));
         }
         let reader = connect(&path, IfMissing::Fail).map_err(failed)?;
-        // From its first read on, a connection keeps the log from being removed.
-        for connection in [&reader, &writer] {
-            column::<i64>(connection, "PRAGMA schema_version").map_err(failed)?;
-        }
-        if column::<String>(&writer, "PRAGMA journal_mode").map_err(failed)? != ["wal"] {
-            tracing::warn!(target: TARGET, path = %path.display(), "no write-ahead log; loads and saves block each other");
-        }
-        let files = Arc::new(Files::of(path.clone())?);
         let lock = WriteLock::of(&path, rusqlite::version_number())?;
-        // A crash can leave a log without a header. SQLite ignores it, and the next commit starts it again.
-        if files.has_damaged_log() {
-            let _held = lock.as_ref().map(WriteLock::take).transpose()?;
-            writer.execute_batch("PRAGMA user_version = 0").map_err(failed)?;
+        let files = Arc::new(opening::start_log(&path, &writer, &reader, lock.as_ref())?);
+        if !opening::has_log(&writer).map_err(failed)? {
+            tracing::warn!(target: TARGET, path = %path.display(), "no write-ahead log; loads and saves block each other");
         }
         let room = Arc::new(Room::new(&path, &writer)?);
         room.prepare(&writer)?;
@@ -269,55 +264,17 @@ async fn run<T: Send + 'static>(
     done.await.map_err(stopped)?
 }
 
-/// SQLite gives some relative names a special meaning, such as `:memory:`.
-pub(super) fn absolute(path: impl AsRef<Path>) -> Result<PathBuf, StoreError> {
-    std::path::absolute(path).map_err(|error| StoreError::InvalidLocation(error.to_string()))
-}
-
-/// Like [`connect`], but rejects the files that SQLite would change although they are no complete database.
-pub(super) fn connect_checked(path: &Path, if_missing: IfMissing) -> Result<Connection, StoreError> {
-    // SQLite would overwrite a file of one byte.
-    if path.metadata().is_ok_and(|file| file.is_file() && (1..MIN_FILE_SIZE).contains(&file.len())) {
-        return Err(StoreError::InvalidContent(format!("{}: file is not a database", path.display())));
-    }
-    let failed = |error| open_error(path, &error);
-    let size = files::size_at_rest(path).unwrap_or(0);
-    let connection = connect(path, if_missing).map_err(failed)?;
-    // SQLite would fill the last page with zeros.
-    let page_sizes = column::<u32>(&connection, "PRAGMA page_size").map_err(failed)?;
-    if page_sizes.iter().any(|page_size| !size.is_multiple_of((*page_size).into())) {
-        return Err(StoreError::InvalidContent(format!("{}: file is malformed or truncated", path.display())));
-    }
-    Ok(connection)
-}
-
-pub(super) fn connect(path: &Path, if_missing: IfMissing) -> rusqlite::Result<Connection> {
-    let mut flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
-    flags.set(OpenFlags::SQLITE_OPEN_CREATE, if_missing == IfMissing::Create);
-    #[allow(unused_mut, reason = "only later versions of rusqlite need it")]
-    let mut connection = Connection::open_with_flags(path, flags)?;
-    connection.busy_handler(Some(|attempts| {
-        std::thread::sleep(LOCK_INTERVAL);
-        attempts < LOCK_ATTEMPTS
-    }))?;
-    connection.execute_batch("PRAGMA synchronous = FULL; PRAGMA fullfsync = ON")?;
-    Ok(connection)
-}
-
 pub(super) fn column<T: rusqlite::types::FromSql>(connection: &Connection, query: &str) -> rusqlite::Result<Vec<T>> {
     connection.prepare(query)?.query_map([], |row| row.get(0))?.collect()
 }
 
-pub(super) fn stopped(error: tokio::task::JoinError) -> StoreError {
-    StoreError::Unavailable(error.to_string())
+/// Returns an error that becomes [`StoreError::InvalidContent`].
+pub(super) fn damaged(cause: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> rusqlite::Error {
+    rusqlite::Error::ToSqlConversionFailure(cause.into())
 }
 
-/// SQLite reports an error of I/O if the index of the log has no space. Within a commit, that has an unknown effect.
-pub(super) fn open_error(path: &Path, error: &rusqlite::Error) -> StoreError {
-    match error.sqlite_error().map(|error| i32::from(error.extended_code)) {
-        Some(rusqlite::ffi::SQLITE_IOERR_SHMSIZE) => StoreError::Full(format!("{}: {error}", path.display())),
-        _ => store_error(path, error),
-    }
+pub(super) fn stopped(error: tokio::task::JoinError) -> StoreError {
+    StoreError::Unavailable(error.to_string())
 }
 
 pub(super) fn store_error(path: &Path, error: &rusqlite::Error) -> StoreError {

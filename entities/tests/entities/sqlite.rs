@@ -194,3 +194,55 @@ async fn sqlite_tells_an_emptied_log_from_a_checkpoint() {
     assert_eq!(state(&store, "kind", "a").await.unwrap(), "1");
     assert_eq!(claim(&store, "kind", "a").await, epoch + 1);
 }
+
+#[tokio::test]
+async fn no_flipped_bit_of_a_backup_changes_its_content() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = |name: &str| directory.path().join(name);
+    let store = SqliteStore::open(path("store.db")).await.unwrap();
+    let epoch = claim(&store, "kind", "a").await;
+    store.save("kind", &[write("a", epoch, 1, Some("pay 1000"))]).await.unwrap();
+    store.backup(path("backup.db")).await.unwrap();
+    let content = async |store: &SqliteStore| (store.rows("kind", "").await, store.load("kind", &["a".into()]).await);
+    let expected = content(&store).await;
+
+    let whole = fs::read(path("backup.db")).unwrap();
+    // The other bytes are free space.
+    let places = (0..whole.len()).filter(|place| *place < 100 || whole[*place] != 0);
+    let mut rejected = 0;
+    for place in places {
+        let mut flipped = whole.clone();
+        flipped[place] ^= 1 << (place % 8);
+        let copy = path(&format!("{place}.db"));
+        fs::write(&copy, flipped).unwrap();
+        match SqliteStore::open_existing(&copy).await {
+            Ok(store) => assert_eq!(content(&store).await, expected, "byte {place}"),
+            Err(_) => rejected += 1,
+        }
+        let _ = fs::remove_file(path(&format!("{place}.db-reserve")));
+    }
+    assert!(rejected > 500, "{rejected}");
+}
+
+#[tokio::test]
+async fn backup_deletes_only_the_partial_files_of_killed_ones() {
+    let directory = tempfile::tempdir().unwrap();
+    let create = |name: &str| fs::File::create(directory.path().join(name)).unwrap();
+    let store = SqliteStore::open(directory.path().join("store.db")).await.unwrap();
+    let killed = ["", "-journal", "-lock"].map(|suffix| format!("monday.db.0000000000000001.partial{suffix}"));
+    let killed_long_ago = "sunday.db.0000000000000002.partial";
+    let kept = ["a.0000000000000003.partial", "b.0000000000000004.partial", "download.partial"];
+    killed.iter().for_each(|name| drop(create(name)));
+    let minutes_ago = |minutes: u64| std::time::SystemTime::now() - kit::secs(60 * minutes);
+    for (name, minutes) in [(killed_long_ago, 61), (kept[0], 59), (kept[1], 61), (kept[2], 61)] {
+        create(name).set_modified(minutes_ago(minutes)).unwrap();
+    }
+    let lock = create(&format!("{}-lock", kept[1]));
+    lock.lock().unwrap();
+
+    store.backup(directory.path().join("tuesday.db")).await.unwrap();
+    let names = fs::read_dir(&directory).unwrap().map(|file| file.unwrap().file_name().into_string().unwrap());
+    let mut partial: Vec<_> = names.filter(|name| name.contains(".partial")).collect();
+    partial.sort();
+    assert_eq!(partial, [kept[0], kept[1], &format!("{}-lock", kept[1]), kept[2]]);
+}

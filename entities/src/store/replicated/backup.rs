@@ -5,12 +5,15 @@ use std::time::{Duration, SystemTime};
 
 use rusqlite::Connection;
 
-use super::file::{self, Format, connect};
+use super::connections::{Reading, connect, connect_read_only, connect_without_checkpoint};
 use super::format::Applied;
-use super::{operation, schema};
+use super::{operation, receipt, schema};
+use crate::TARGET;
 use crate::error::StoreError;
-use crate::store::sqlite::files::{Files, copy_database};
-use crate::store::sqlite::{IfMissing, store_error};
+use crate::store::sqlite::backup::{self, copy_database};
+use crate::store::sqlite::files::beside;
+use crate::store::sqlite::opening::{Format, IfMissing, format};
+use crate::store::sqlite::store_error;
 
 /// The newest entry of the log that a [backup](super::ReplicatedStore::backup) contains.
 ///
@@ -28,11 +31,7 @@ pub struct BackupInfo {
 
 /// Blocks.
 pub(super) fn backup(path: &Path, target: &Path) -> Result<BackupInfo, StoreError> {
-    let source = connect(path, IfMissing::Fail)?;
-    if file::format(path, &source)? != Format::Voter {
-        let reason = format!("{} is no file of a voter; for that of a `SqliteStore`, use its `backup`", path.display());
-        return Err(StoreError::InvalidContent(reason));
-    }
+    let source = connect_to_source(path)?;
     let convert = |copy: &Path| {
         // A copy would no longer show that a damaged page hides rows.
         schema::verify(&source).map_err(|error| store_error(path, &error))?;
@@ -42,7 +41,30 @@ pub(super) fn backup(path: &Path, target: &Path) -> Result<BackupInfo, StoreErro
             StoreError::InvalidLocation(format!("{} has no state yet; back up another voter", path.display()))
         })
     };
-    Files::of(path.to_owned())?.backup(target, convert)
+    backup::write(path, target, convert)
+}
+
+fn connect_to_source(path: &Path) -> Result<Connection, StoreError> {
+    // It is read first, because a running voter raises it.
+    let checkpointed = receipt::checkpointed(path).unwrap_or_default();
+    let lacks = |suffix| path.is_file() && !beside(path, suffix).exists();
+    let source = match connect_without_checkpoint(path, IfMissing::Fail) {
+        Ok(source) => source,
+        Err(error @ StoreError::InvalidContent(_)) => return Err(error),
+        // On a read-only or full volume, SQLite cannot create the log or its index. A running voter would have both.
+        Err(_) if lacks("-wal") => connect_read_only(path, Reading::WithoutLog)?,
+        Err(_) if lacks("-shm") => connect_read_only(path, Reading::WithLog)?,
+        Err(error) => return Err(error),
+    };
+    if format(path, &source)? != Format::Voter {
+        let reason = format!("{} is no file of a voter; for that of a `SqliteStore`, use its `backup`", path.display());
+        return Err(StoreError::InvalidContent(reason));
+    }
+    if receipt::present(path, &source)? < checkpointed {
+        tracing::warn!(target: TARGET, path = %path.display(), "backup ignores a damaged log that is older than its database");
+        return connect_read_only(path, Reading::WithoutLog);
+    }
+    Ok(source)
 }
 
 fn convert(connection: &mut Connection) -> rusqlite::Result<Option<BackupInfo>> {

@@ -7,20 +7,13 @@ use rusqlite::functions::{Context, FunctionFlags};
 use rusqlite::types::ValueRef;
 use rusqlite::{Connection, Error, Result};
 
+use crate::store::sqlite::digest::feed;
+
 /// The value is part of the format of the file.
 fn checksum<'a>(values: impl Iterator<Item = ValueRef<'a>>) -> i64 {
     let mut hasher = crc32fast::Hasher::new();
     for value in values {
-        let (kind, number, bytes): (u8, u64, &[u8]) = match value {
-            ValueRef::Null => (0, 0, &[]),
-            ValueRef::Integer(number) => (1, number.cast_unsigned(), &[]),
-            ValueRef::Real(number) => (2, number.to_bits(), &[]),
-            ValueRef::Text(text) => (3, text.len() as u64, text),
-            ValueRef::Blob(blob) => (4, blob.len() as u64, blob),
-        };
-        hasher.update(&[kind]);
-        hasher.update(&number.to_le_bytes());
-        hasher.update(bytes);
+        feed(value, |bytes| hasher.update(bytes));
     }
     hasher.finalize().into()
 }

@@ -12,14 +12,20 @@ use tokio::sync::{Mutex as AsyncMutex, mpsc, oneshot};
 use tokio::task::spawn_blocking;
 use tokio::time::Instant;
 
-use super::file::connect;
+use super::connections::connect;
+use super::file::random;
+use super::format::{Commits, VoterId};
 use super::operation::Output;
-use super::space::Space;
+use super::receipt::{self, Receipt};
+use super::schema;
+use super::space::{Space, Usage};
+use super::witness::Run;
 use crate::error::StoreError;
 use crate::lock;
 use crate::store::sqlite::files::{Files, file_error};
+use crate::store::sqlite::opening::{IfMissing, has_log, open_error, start_log};
 use crate::store::sqlite::room::{self, Purpose, Room};
-use crate::store::sqlite::{IfMissing, column, open_error, stopped, store_error};
+use crate::store::sqlite::{column, stopped, store_error};
 
 /// Size to which SQLite shortens its write-ahead log after a large transaction, in bytes.
 const MAX_IDLE_WAL_SIZE: u64 = 16 << 20;
@@ -46,8 +52,8 @@ struct Job {
 
 /// The first error is final: no later job runs, because the log would have a hole.
 pub(super) struct Disk {
-    /// Raft bounds the entries that wait here.
-    jobs: mpsc::UnboundedSender<Job>,
+    /// Raft bounds the entries that wait here. `None` only asks for a [check](Disk::check).
+    jobs: mpsc::UnboundedSender<Option<Job>>,
     shared: Arc<Shared>,
 }
 
@@ -56,7 +62,8 @@ struct Shared {
     writer: Arc<AsyncMutex<Option<Writer>>>,
     reader: Arc<AsyncMutex<Option<Connection>>>,
     failure: OnceLock<StoreError>,
-    space: Mutex<Space>,
+    usage: Mutex<Usage>,
+    run: Mutex<Run>,
     busy_since: Mutex<Option<Instant>>,
     /// The duration of the last transaction with a sync.
     sync_time: Mutex<Duration>,
@@ -67,12 +74,16 @@ pub(super) struct Writer {
     pub(super) room: Room,
     files: Files,
     durability: Durability,
+    commits: Commits,
+    run: Run,
+    receipt: Receipt,
 }
 
 impl Disk {
-    pub(super) async fn open(path: &Path) -> Result<Self, StoreError> {
+    pub(super) async fn open(path: &Path, voter: VoterId) -> Result<Self, StoreError> {
         let path = path.to_owned();
-        let shared = spawn_blocking(move || room::open(&path, || Shared::open(&path))).await.map_err(stopped)??;
+        let shared =
+            spawn_blocking(move || room::open(&path, || Shared::open(&path, voter))).await.map_err(stopped)??;
         let shared = Arc::new(shared);
         let (jobs, waiting) = mpsc::unbounded_channel();
         tokio::spawn(shared.clone().run_jobs(waiting));
@@ -85,7 +96,15 @@ impl Disk {
 
     /// Returns the space after the last transaction.
     pub(super) fn space(&self) -> Space {
-        *lock(&self.shared.space)
+        self.usage().space()
+    }
+
+    pub(super) fn usage(&self) -> Usage {
+        *lock(&self.shared.usage)
+    }
+
+    pub(super) fn run(&self) -> Run {
+        *lock(&self.shared.run)
     }
 
     /// Returns how long the present transaction has taken so far.
@@ -112,7 +131,7 @@ impl Disk {
         work: impl Fn(&Connection) -> rusqlite::Result<Vec<Output>> + Send + 'static,
         done: impl FnOnce(Vec<Output>) + Send + 'static,
     ) {
-        let _ = self.jobs.send(Job { durability, work: Box::new(work), done: Box::new(done) });
+        let _ = self.jobs.send(Some(Job { durability, work: Box::new(work), done: Box::new(done) }));
     }
 
     /// Queues a job, and waits for it.
@@ -129,7 +148,7 @@ impl Disk {
     /// Lets an idle disk measure its space, and notice that its files were deleted.
     pub(super) fn check(&self) {
         if self.busy_time().is_none() {
-            self.submit(Durability::Repeatable, |_| Ok(Vec::new()), drop);
+            let _ = self.jobs.send(None);
         }
     }
 
@@ -138,7 +157,12 @@ impl Disk {
         &self,
         work: impl FnOnce(&mut Writer) -> Result<T, StoreError> + Send + 'static,
     ) -> Result<T, StoreError> {
-        self.shared.with_writer(Durability::Synced, work).await
+        let work_and_count = |writer: &mut Writer| {
+            let value = work(writer)?;
+            writer.commit(|_| Ok(()))?;
+            Ok(value)
+        };
+        self.shared.with_writer(Durability::Synced, work_and_count).await
     }
 
     /// Reads one snapshot of the file. It has all jobs that are done.
@@ -177,27 +201,31 @@ fn closed() -> StoreError {
 }
 
 impl Shared {
-    fn open(path: &Path) -> Result<Self, StoreError> {
+    /// The caller has checked the file against its receipt, so this may repair the log.
+    fn open(path: &Path, voter: VoterId) -> Result<Self, StoreError> {
         let failed = |error| open_error(path, &error);
         let connection = connect(path, IfMissing::Fail)?;
-        if column::<String>(&connection, "PRAGMA journal_mode = WAL").map_err(failed)? != ["wal"] {
+        let reader = connect(path, IfMissing::Fail)?;
+        let files = start_log(path, &connection, &reader, None)?;
+        if !has_log(&connection).map_err(failed)? {
             let reason = format!("{}: the file system does not support a write-ahead log", path.display());
             return Err(StoreError::InvalidLocation(reason));
         }
         column::<i64>(&connection, &format!("PRAGMA journal_size_limit = {MAX_IDLE_WAL_SIZE}")).map_err(failed)?;
-        let reader = connect(path, IfMissing::Fail)?;
-        // From its first read on, a connection keeps the write-ahead log from being removed.
-        for connection in [&reader, &connection] {
-            column::<i64>(connection, "PRAGMA schema_version").map_err(failed)?;
-        }
         let room = Room::new(path, &connection)?;
         room.prepare(&connection)?;
-        // A killed process can leave a commit without its sync. Raft would acknowledge those entries at once.
+        // A conversion can leave a log of the size of the state.
         room.checkpoint(&connection, "PASSIVE")?;
-        let writer = Writer { connection, room, files: Files::of(path.to_owned())?, durability: Durability::Synced };
+        let commits = receipt::present(path, &connection)?;
+        let run = Run { id: random()?, first: commits, synced: Commits::default() };
+        let receipt = Receipt::new(path, voter);
+        let mut writer = Writer { connection, room, files, durability: Durability::Synced, commits, run, receipt };
+        // A killed process can leave a commit without its sync. Raft would acknowledge those entries at once.
+        writer.commit(|_| Ok(()))?;
         Ok(Self {
             path: path.to_owned(),
-            space: Mutex::new(writer.space()?),
+            usage: Mutex::new(writer.usage()?),
+            run: Mutex::new(writer.run),
             writer: Arc::new(AsyncMutex::new(Some(writer))),
             reader: Arc::new(AsyncMutex::new(Some(reader))),
             failure: OnceLock::new(),
@@ -206,16 +234,17 @@ impl Shared {
         })
     }
 
-    async fn run_jobs(self: Arc<Self>, mut waiting: mpsc::UnboundedReceiver<Job>) {
+    async fn run_jobs(self: Arc<Self>, mut waiting: mpsc::UnboundedReceiver<Option<Job>>) {
         let mut jobs = Vec::new();
         while waiting.recv_many(&mut jobs, usize::MAX).await > 0 {
-            let needs_sync = jobs.iter().any(|job| job.durability == Durability::Synced);
+            let needs_sync = jobs.iter().flatten().any(|job| job.durability == Durability::Synced);
             let durability = if needs_sync { Durability::Synced } else { Durability::Repeatable };
-            let (works, callbacks): (Vec<_>, Vec<_>) = jobs.drain(..).map(|job| (job.work, job.done)).unzip();
+            let (works, callbacks): (Vec<_>, Vec<_>) = jobs.drain(..).flatten().map(|job| (job.work, job.done)).unzip();
             let transaction = move |writer: &mut Writer| {
-                let run_all = |connection: &Connection| works.iter().map(|work| work(connection)).collect();
-                // The leader has already decided whether the store has space for these jobs.
-                writer.room.write(&mut writer.connection, Purpose::Upkeep, run_all)
+                if works.is_empty() {
+                    return Ok(Vec::new());
+                }
+                writer.commit(|connection| works.iter().map(|work| work(connection)).collect())
             };
             let Ok::<Vec<_>, _>(outputs) = self.with_writer(durability, transaction).await else { return };
             for (done, outputs) in callbacks.into_iter().zip(outputs) {
@@ -236,13 +265,15 @@ impl Shared {
         *lock(&self.busy_since) = Some(Instant::now());
         let shared = self.clone();
         let write = move || {
-            let result = writer.as_mut().ok_or_else(closed)?.run(durability, work);
+            let writer = writer.as_mut().ok_or_else(closed)?;
+            let result = writer.perform(durability, work);
             let began = lock(&shared.busy_since).take();
             if let Some(began) = began.filter(|_| durability == Durability::Synced) {
                 *lock(&shared.sync_time) = began.elapsed();
             }
-            let (value, space) = result.map_err(|error| shared.fail(error))?;
-            *lock(&shared.space) = space;
+            let (value, usage) = result.map_err(|error| shared.fail(error))?;
+            *lock(&shared.usage) = usage;
+            *lock(&shared.run) = writer.run;
             Ok(value)
         };
         spawn_blocking(write).await.map_err(|error| self.fail(stopped(error)))?
@@ -255,11 +286,11 @@ impl Shared {
 }
 
 impl Writer {
-    fn run<T>(
+    fn perform<T>(
         &mut self,
         durability: Durability,
         work: impl FnOnce(&mut Self) -> Result<T, StoreError>,
-    ) -> Result<(T, Space), StoreError> {
+    ) -> Result<(T, Usage), StoreError> {
         if self.durability != durability {
             let statement = match durability {
                 Durability::Synced => "PRAGMA synchronous = FULL",
@@ -271,12 +302,30 @@ impl Writer {
         let value = work(self)?;
         // SQLite continues to write into deleted files.
         self.files.check().map_err(StoreError::InvalidLocation)?;
-        Ok((value, self.space()?))
+        Ok((value, self.usage()?))
     }
 
-    fn space(&self) -> Result<Space, StoreError> {
+    /// Runs and counts one transaction.
+    fn commit<T>(&mut self, work: impl Fn(&Connection) -> rusqlite::Result<T>) -> Result<T, StoreError> {
+        let commits = Commits(self.commits.0 + 1);
+        let count_and_work = |connection: &Connection| {
+            schema::set(connection, &commits)?;
+            work(connection)
+        };
+        // The leader has already decided whether the store has space for this work.
+        let value = self.room.write(&mut self.connection, Purpose::Upkeep, count_and_work)?;
+        self.commits = commits;
+        if self.durability == Durability::Synced {
+            self.run.synced = commits;
+            self.receipt.write(commits);
+        }
+        Ok(value)
+    }
+
+    fn usage(&self) -> Result<Usage, StoreError> {
         let path = &self.files.path;
         let on_disk = fs4::available_space(path).map_err(|error| file_error(path, &error))?;
-        Ok(Space::new(on_disk, self.room.pages(&self.connection)?.free))
+        let pages = self.room.pages(&self.connection)?;
+        Ok(Usage { on_disk, in_file: pages.free, used: pages.used() })
     }
 }

@@ -10,9 +10,10 @@ use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::file::VoterFile;
-use super::findings::{self, SUBJECT};
-use super::format::{Position, StoreId, VoterId};
-use super::protocol::HANDLES;
+use super::findings::{self, Expected, SUBJECT};
+use super::format::{StoreId, VoterId};
+use super::protocol::{HANDLES, Status};
+use super::rivals::Rivals;
 use super::rules::{Content, Obstacle, check_creation};
 use super::server::Server;
 use super::survey::{MIN_INTERVAL, Statuses};
@@ -36,8 +37,9 @@ pub(super) struct Driver {
     file: Arc<VoterFile>,
     /// Lets a stopping node wait until it no longer leads.
     hand_over: Option<Duty>,
-    /// The newest applied entry of all voters in each of the last rounds.
-    progress: VecDeque<Option<Position>>,
+    /// The progress of the store in each of the last rounds.
+    progress: VecDeque<Expected>,
+    rivals: Option<Rivals>,
     retry: Retry,
     /// The number of successive rounds with a fault.
     troubled_rounds: usize,
@@ -59,6 +61,7 @@ impl Driver {
             file: Arc::new(file),
             hand_over: Some(hand_over),
             progress: VecDeque::new(),
+            rivals: None,
             retry: Retry { time: Instant::now(), delay: INTERVAL },
             troubled_rounds: 0,
             stalls: BTreeMap::new(),
@@ -204,22 +207,24 @@ impl Driver {
     /// Returns whether the voter is transferring its leadership.
     async fn maintain(&self, voter: &Voter, statuses: &Statuses) -> bool {
         voter.disk.check();
-        voter.purge_log(statuses).await;
+        voter.witness_others(statuses);
+        voter.purge_log().await;
         if !voter.raft.is_leader() {
             return false;
         }
-        let caught_up = self.caught_up(voter);
+        let mut caught_up = self.caught_up(voter);
         let is_fit = self.server.status().voter.is_some_and(|own| own.is_fit);
         if !is_fit && voter.hand_over(statuses, &caught_up).await {
             return true;
         }
+        caught_up.insert(voter.id);
         voter.follow_rules(&self.server.client.survey.list, statuses, &caught_up).await;
         false
     }
 
     /// Returns the members that have the entries of the last round. Under load, none ever has the newest ones.
     fn caught_up(&self, leader: &Voter) -> BTreeSet<VoterId> {
-        let Some(Some(recent)) = self.progress.back() else { return BTreeSet::new() };
+        let Some(recent) = self.progress.back().and_then(|progress| progress.applied) else { return BTreeSet::new() };
         leader.progress().into_iter().filter(|(_, last)| *last >= Some(recent.index)).map(|(id, _)| id).collect()
     }
 
@@ -232,6 +237,7 @@ impl Driver {
             (None, None) => Vec::from_iter(obstacle.map(|obstacle| findings::of_creation(obstacle, statuses))),
             (None, Some(store)) => findings::of_members(store, statuses, self.record_progress(store, statuses)),
         };
+        faults.extend(self.rival_store(&own));
         let mut changes = store.map_or_else(Vec::new, |store| findings::of_list(store, &own.report.list, statuses));
         // An operator stops the removed voters when the health is clean, so each change but the first must show at once.
         if statuses.adopted_store().is_none() {
@@ -244,9 +250,19 @@ impl Driver {
         [faults, changes].concat()
     }
 
-    /// Returns the entry that each voter should have applied by now.
-    fn record_progress(&mut self, store: StoreId, statuses: &Statuses) -> Option<Position> {
-        self.progress.push_back(statuses.foremost(store).and_then(|voter| voter.applied));
+    fn rival_store(&mut self, own: &Status) -> Option<String> {
+        let node = self.server.client.node.upgrade()?;
+        if self.rivals.is_none() && own.voter.as_ref()?.is_adopted {
+            self.rivals = Rivals::announce(&node, own.report.content.store()?);
+        }
+        findings::of_rivals(&self.rivals.as_ref()?.names(&node))
+    }
+
+    /// Returns the entries that each voter should have by now.
+    fn record_progress(&mut self, store: StoreId, statuses: &Statuses) -> Expected {
+        let applied = statuses.foremost(store).and_then(|voter| voter.applied);
+        let appended = statuses.of_leader(store).and_then(|leader| leader.appended);
+        self.progress.push_back(Expected { applied, appended });
         if self.progress.len() > PATIENT_ROUNDS {
             self.progress.pop_front();
         }

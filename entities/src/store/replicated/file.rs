@@ -6,24 +6,16 @@ use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
 use distribute::NodeName;
-use rusqlite::config::DbConfig;
 use rusqlite::{Connection, ErrorCode, TransactionBehavior};
 
+use super::connections::{connect, connect_without_checkpoint};
 use super::format::{Applied, Identity, Members, Position, StoreId, VoterId};
 use super::rules::Content;
-use super::{checksum, schema};
+use super::{receipt, schema};
 use crate::error::StoreError;
-use crate::store::check_format;
-use crate::store::sqlite::files::{file_error, with_suffix};
-use crate::store::sqlite::{IfMissing, column, connect_checked, open_error, room};
-
-/// The format of a database, by its tables.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Format {
-    Empty,
-    Plain,
-    Voter,
-}
+use crate::store::sqlite::files::{beside, file_error, separation};
+use crate::store::sqlite::opening::{Format, IfMissing, check_permission_of_log, format, open_error, reject_directory};
+use crate::store::sqlite::{digest, room};
 
 /// A file that no other voter uses.
 #[derive(Debug)]
@@ -37,7 +29,12 @@ pub(super) struct VoterFile {
 impl VoterFile {
     /// Locks and verifies a file. Creates a blank one if it is missing or empty.
     pub(super) fn open(path: PathBuf, node: NodeName) -> Result<(Self, Content), StoreError> {
+        reject_directory(&path)?;
         let file = Self { _lock: lock(&path)?, path, node };
+        if let Some(reason) = separation(&file.path) {
+            return Err(StoreError::InvalidLocation(reason));
+        }
+        check_permission_of_log(&file.path)?;
         let content = match room::open(&file.path, || file.inspect(IfMissing::Create))? {
             Some(content) => content,
             None => file.create_blank()?,
@@ -61,12 +58,12 @@ impl VoterFile {
     /// Reads the whole file, and changes nothing. Returns `None` if it is empty.
     fn inspect(&self, if_missing: IfMissing) -> Result<Option<Content>, StoreError> {
         let failed = |error| self.error(&error);
-        let connection = connect(&self.path, if_missing)?;
-        connection.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true).map_err(failed)?;
+        let connection = connect_without_checkpoint(&self.path, if_missing)?;
         match format(&self.path, &connection)? {
             Format::Empty => Ok(None),
             Format::Plain => {
-                schema::verify_pages(&connection).map_err(failed)?;
+                digest::verify(&self.path, &connection)?;
+                digest::verify_pages(&connection).map_err(failed)?;
                 drop(connection);
                 self.connect_alone()?;
                 Ok(Some(Content::Plain))
@@ -74,6 +71,7 @@ impl VoterFile {
             Format::Voter => {
                 schema::verify(&connection).map_err(failed)?;
                 let identity = self.identity(&connection)?;
+                receipt::check(&self.path, &connection, identity.voter)?;
                 Ok(Some(match identity.store {
                     Some(store) => Content::Joined(identity.voter, store),
                     None => Content::Blank(identity.voter),
@@ -87,7 +85,8 @@ impl VoterFile {
         match schema::get::<Identity>(connection).map_err(|error| self.error(&error))? {
             Some(identity) if identity.node == self.node => Ok(identity),
             Some(Identity { node, .. }) => Err(StoreError::InvalidLocation(format!(
-                "{path} belongs to the node {node}, and not to {}; never copy or rename a voter",
+                "{path} belongs to the node {node}, and not to {}; start this node under that name, or give it an empty \
+                 directory and change the list",
                 self.node
             ))),
             None => Err(StoreError::InvalidContent(format!("{path}: file of a voter without an identity"))),
@@ -137,10 +136,7 @@ impl VoterFile {
 
     /// Returns a connection that excludes all others. Fails if a `SqliteStore` has the file open.
     fn connect_alone(&self) -> Result<Connection, StoreError> {
-        let connection = connect(&self.path, IfMissing::Fail)?;
-        connection
-            .set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true)
-            .map_err(|error| self.error(&error))?;
+        let connection = connect_without_checkpoint(&self.path, IfMissing::Fail)?;
         match connection.execute_batch("PRAGMA locking_mode = EXCLUSIVE; BEGIN EXCLUSIVE; COMMIT") {
             Ok(()) => Ok(connection),
             Err(error) if error.sqlite_error_code() == Some(ErrorCode::DatabaseBusy) => {
@@ -167,44 +163,9 @@ impl VoterFile {
     }
 }
 
-pub(super) fn connect(path: &Path, if_missing: IfMissing) -> Result<Connection, StoreError> {
-    let connection = connect_checked(path, if_missing)?;
-    // The default holds fewer statements than the operations and their checks use.
-    connection.set_prepared_statement_cache_capacity(64);
-    let failed = |error| open_error(path, &error);
-    // A container may have no temporary directory, and one large deletion would then stop all voters.
-    connection.execute_batch("PRAGMA temp_store = MEMORY").map_err(failed)?;
-    checksum::add_functions(&connection).map_err(failed)?;
-    Ok(connection)
-}
-
-/// Fails for the database of another program, and for a newer format.
-pub(super) fn format(path: &Path, connection: &Connection) -> Result<Format, StoreError> {
-    let failed = |error| open_error(path, &error);
-    let tables: Vec<String> = column(connection, "SELECT name FROM sqlite_schema").map_err(failed)?;
-    for (name, format) in [("distribute_store_format", Format::Voter), ("distribute_entities_format", Format::Plain)] {
-        if tables.iter().any(|table| table == name) {
-            check_format(&column(connection, &format!("SELECT version FROM {name}")).map_err(failed)?)?;
-            return Ok(format);
-        }
-    }
-    match tables.first() {
-        None => Ok(Format::Empty),
-        Some(table) => Err(StoreError::InvalidContent(format!(
-            "{}: database of another program, with the table {table:?}",
-            path.display()
-        ))),
-    }
-}
-
 /// Returns the directory of the snapshots that a voter sends or receives.
 pub(super) fn snapshot_directory(path: &Path) -> PathBuf {
     beside(path, "-snapshots")
-}
-
-/// Follows a link, so that all paths of one file lead to the same lock, and to the same disk.
-fn beside(database: &Path, suffix: &str) -> PathBuf {
-    with_suffix(&database.canonicalize().unwrap_or_else(|_| database.to_owned()), suffix)
 }
 
 fn lock(database: &Path) -> Result<File, StoreError> {
@@ -228,6 +189,6 @@ fn locked(path: &Path, owner: &str) -> StoreError {
     StoreError::Unavailable(format!("{} is locked by {owner}; stop that first", path.display()))
 }
 
-fn random() -> Result<u64, StoreError> {
+pub(super) fn random() -> Result<u64, StoreError> {
     getrandom::u64().map_err(|error| StoreError::Unavailable(format!("no random numbers: {error}")))
 }

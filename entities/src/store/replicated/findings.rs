@@ -7,7 +7,7 @@ use distribute::error::CallError;
 
 use super::disk::STALL_TIME;
 use super::format::{Members, Position, StoreId, VoterId};
-use super::protocol::Leader;
+use super::protocol::{Leader, VoterStatus};
 use super::rules::{List, Obstacle};
 use super::space::MIN_FREE_SIZE;
 use super::survey::Statuses;
@@ -19,6 +19,21 @@ pub(super) const SUBJECT: &str = "the replicated store";
 pub(super) const UNLISTED_VOTER: &str = "this node is a voter, but has no file and is not in its own list; correct the list, or deploy it to the other voters";
 
 const RECOVERY: &str = "only if the files of most voters are lost for good, restore a backup";
+
+/// The progress of a store at some time. A voter that still lacks it is behind.
+#[derive(Clone, Copy)]
+pub(super) struct Expected {
+    /// The newest entry that any voter has applied.
+    pub(super) applied: Option<Position>,
+    /// The last entry of the leader. No voter applies it while the paths to all followers are slow.
+    pub(super) appended: Option<u64>,
+}
+
+impl Expected {
+    fn is_met_by(self, voter: &VoterStatus) -> bool {
+        voter.applied >= self.applied && voter.appended.is_none_or(|last| Some(last) >= self.appended)
+    }
+}
 
 pub(super) fn of_creation(obstacle: &Obstacle, statuses: &Statuses) -> String {
     match obstacle {
@@ -58,8 +73,8 @@ pub(super) fn of_failure(voter: &str, error: &StoreError) -> String {
     format!("{voter} cannot use its file: {error}; {remedy}")
 }
 
-/// Returns the faults of the members of a store. A voter is behind if it lacks `expected`.
-pub(super) fn of_members(store: StoreId, statuses: &Statuses, expected: Option<Position>) -> Vec<String> {
+/// Returns the faults of the members of a store.
+pub(super) fn of_members(store: StoreId, statuses: &Statuses, expected: Expected) -> Vec<String> {
     let Some(foremost) = statuses.foremost(store).filter(|voter| voter.applied.is_some()) else {
         return vec![format!("no voter with the state responds; start the voters; {RECOVERY}")];
     };
@@ -86,6 +101,11 @@ pub(super) fn of_list(store: StoreId, list: &List, statuses: &Statuses) -> Vec<S
         format!("the voters are {}, but the list of this node is {}; {remedy}", joined(&voters), joined(list));
     let candidates = list.difference(&voters).filter_map(|name| of_candidate(store, name, statuses));
     [difference].into_iter().chain(candidates).collect()
+}
+
+pub(super) fn of_rivals(names: &[NodeName]) -> Option<String> {
+    let remedy = "find out which store is right, delete the files of the other, and deploy one list to all nodes";
+    (!names.is_empty()).then(|| format!("this cluster has a second store, on {}; {remedy}", joined(names)))
 }
 
 /// Returns the reason why a handle reaches no quorum.
@@ -141,13 +161,7 @@ fn of_quorum(store: StoreId, members: &Members, statuses: &Statuses) -> Option<S
     Some(format!("there is no quorum without {names}; start them with their files; {RECOVERY}"))
 }
 
-fn of_member(
-    store: StoreId,
-    id: VoterId,
-    name: &NodeName,
-    statuses: &Statuses,
-    expected: Option<Position>,
-) -> Option<String> {
+fn of_member(store: StoreId, id: VoterId, name: &NodeName, statuses: &Statuses, expected: Expected) -> Option<String> {
     let Some(status) = statuses.get(name) else {
         return Some(format!("a voter is missing, because {}", absence(name, statuses)));
     };
@@ -158,21 +172,24 @@ fn of_member(
         let replacement = || format!("{name} has lost its file; it votes again when a quorum has filled its new one");
         return Some(of_candidate(store, name, statuses).unwrap_or_else(replacement));
     }
+    if statuses.voters(store).any(|voter| voter.reverted.contains(&id)) {
+        return Some(format!(
+            "{name} has returned with an older file, such as from a disk image, so confirmed writes may be lost; stop it, \
+             delete its files, and start it again"
+        ));
+    }
     match &status.voter {
         Some(voter) if !voter.space.allows(Purpose::Addition) => {
             Some(format!("{name} is full; a voter needs {} MiB of free space on its disk", MIN_FREE_SIZE >> 20))
         }
         Some(voter) if voter.is_stalled => Some(format!("the disk of {name} is stalled or installs a snapshot")),
-        Some(voter) if voter.applied >= expected => None,
-        _ => {
-            let leader = statuses.leader(store).and_then(|leader| statuses.get(&leader.node)?.voter.as_ref());
-            Some(match leader.and_then(|leader| leader.snapshot_failure.as_ref()) {
-                Some((recipient, cause)) if *recipient == id => {
-                    format!("{name} is behind, because the leader cannot send it a snapshot: {cause}")
-                }
-                _ => format!("{name} is behind; if that lasts, check its disk and its path to the leader"),
-            })
-        }
+        Some(voter) if expected.is_met_by(voter) => None,
+        _ => Some(match statuses.of_leader(store).and_then(|leader| leader.snapshot_failure.as_ref()) {
+            Some((recipient, cause)) if *recipient == id => {
+                format!("{name} is behind, because the leader cannot send it a snapshot: {cause}")
+            }
+            _ => format!("{name} is behind; if that lasts, check its disk and its path to the leader"),
+        }),
     }
 }
 

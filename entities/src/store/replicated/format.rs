@@ -22,6 +22,11 @@ pub(super) struct Identity {
     pub(super) store: Option<StoreId>,
 }
 
+/// The number of transactions that have changed a file. Release 0.1.5 neither counts its own, nor removes this value.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Message)]
+#[message(tag = "distribute.store.commits")]
+pub(super) struct Commits(pub(super) u64);
+
 /// The term and the index of an entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Message)]
 #[message(tag = "distribute.store.position")]

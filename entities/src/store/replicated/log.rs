@@ -41,6 +41,8 @@ struct Memory {
     /// The latest end of the election for which the vote was saved.
     election_end: Option<Instant>,
     purged: Option<Position>,
+    /// The last entry for which no request may delay the purge.
+    surplus: Option<u64>,
     /// The size of each entry, by its index.
     sizes: BTreeMap<u64, u32>,
     size: u64,
@@ -49,7 +51,7 @@ struct Memory {
     cache_size: u64,
 }
 
-fn size_of(entry: &Entry) -> u32 {
+pub(super) fn size_of(entry: &Entry) -> u32 {
     match &entry.payload {
         Payload::Command(Command::Update { encoded, .. }) => encoded.len() as u32 + ENTRY_OVERHEAD,
         _ => ENTRY_OVERHEAD,
@@ -103,6 +105,30 @@ impl Log {
     /// openraft would start one after a fixed time, and so never finish any.
     pub(super) fn is_electing(&self) -> bool {
         lock(&self.memory).election_end.is_some_and(|end| Instant::now() < end)
+    }
+
+    pub(super) fn purged(&self) -> Option<Position> {
+        lock(&self.memory).purged
+    }
+
+    /// Returns the size of all entries, in bytes.
+    pub(super) fn size(&self) -> u64 {
+        lock(&self.memory).size
+    }
+
+    pub(super) fn last_index(&self) -> Option<u64> {
+        lock(&self.memory).sizes.last_key_value().map(|(index, _)| *index)
+    }
+
+    pub(super) fn set_surplus(&self, last: Option<u64>) {
+        let mut memory = lock(&self.memory);
+        memory.surplus = memory.surplus.max(last);
+    }
+
+    /// Returns whether an entry has left the log, or is about to.
+    pub(super) fn is_surplus(&self, index: u64) -> bool {
+        let memory = lock(&self.memory);
+        Some(index) <= memory.surplus.max(memory.purged.map(|purged| purged.index))
     }
 
     /// Returns the last one of the oldest entries that the log can lose, and still have `kept_size` bytes. These entries
@@ -194,7 +220,7 @@ impl RaftLogStorage<Types> for Log {
 
     async fn get_log_state(&mut self) -> io::Result<LogState<Types>> {
         let last_purged_log_id = log_id(lock(&self.memory).purged).map_err(io::Error::other)?;
-        let last_index = lock(&self.memory).sizes.last_key_value().map_or(0, |(index, _)| *index);
+        let last_index = self.last_index().unwrap_or(0);
         let last = self.entries(last_index..last_index + 1).await?.pop();
         Ok(LogState { last_purged_log_id, last_log_id: last.map(|entry| entry.log_id).or(last_purged_log_id) })
     }

@@ -1,7 +1,7 @@
 //! The requests of Raft to the other voters.
 
-use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::pin::pin;
+use std::sync::Arc;
 use std::time::Duration;
 
 use distribute::node::WeakNode;
@@ -15,20 +15,26 @@ use openraft::raft::{
 use openraft::type_config::alias::{SnapshotOf, VoteOf};
 use openraft::{RaftNetworkFactory, RaftNetworkV2};
 use tokio::io::AsyncReadExt;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
+use super::contacts::{Contacts, TIMEOUT};
 use super::disk::Disk;
-use super::format::{Entry, StoreId, Vote, VoterId};
-use super::log::Log;
+use super::format::{Entry, Position, StoreId, Vote, VoterId};
+use super::log::{Log, size_of};
 use super::protocol::{RAFT, RaftCall, RaftRequest, RaftResult, Recipient, Rejection, SNAPSHOT, SnapshotRequest};
-use super::raft::{Invalid, MAX_ELECTION_TIMEOUT, Peer, Types, log_id, position};
+use super::raft::{Invalid, Peer, Types, log_id, position};
 use super::snapshot::{self, SnapshotFile};
-use super::space::Space;
+use super::state::State;
+use super::transfers::Transfers;
 use crate::error::{StoreError, explain};
-use crate::{TARGET, lock};
+use crate::store::BATCH_SIZE;
+use crate::{LONGEST, TARGET, lock};
 
-/// Time limit for a request. The limits of openraft are too short for the largest entry on a path through a relay.
-const TIMEOUT: Duration = Duration::from_secs(10);
+/// Bytes of the entries in the first request to a member, and the least that a later one gets.
+const MIN_BATCH_SIZE: usize = 64 << 10;
+
+/// Time that the entries of one request should take. Each election discards the request that is under way.
+const BATCH_TIME: Duration = Duration::from_secs(1);
 
 /// Bytes of a snapshot in one message.
 const CHUNK_SIZE: u64 = 256 << 10;
@@ -36,35 +42,10 @@ const CHUNK_SIZE: u64 = 256 << 10;
 /// Time after a failed transfer of a snapshot, because the next one copies the whole state again.
 const SNAPSHOT_DELAY: Duration = Duration::from_secs(2);
 
+/// Time between two checks of a request or a snapshot that is under way.
+const INTERVAL: Duration = Duration::from_millis(100);
+
 type Failure = Box<dyn std::error::Error + Send + Sync>;
-
-/// The results of this voter's requests to the other members.
-#[derive(Default)]
-pub(super) struct Contacts {
-    /// The last response of each member.
-    responses: Mutex<BTreeMap<VoterId, (Instant, Space)>>,
-    snapshot_failure: Mutex<Option<(VoterId, String)>>,
-    /// The disk has space for only one copy of the state.
-    copy_turn: tokio::sync::Mutex<()>,
-}
-
-impl Contacts {
-    /// Returns the space of a member that has responded recently.
-    pub(super) fn space(&self, id: VoterId) -> Option<Space> {
-        let (time, space) = *lock(&self.responses).get(&id)?;
-        (time.elapsed() < MAX_ELECTION_TIMEOUT).then_some(space)
-    }
-
-    pub(super) fn snapshot_failure(&self) -> Option<(VoterId, String)> {
-        lock(&self.snapshot_failure).clone()
-    }
-
-    fn add(&self, id: VoterId, space: Space) {
-        let mut contacts = lock(&self.responses);
-        contacts.retain(|_, (time, _)| time.elapsed() < MAX_ELECTION_TIMEOUT);
-        contacts.insert(id, (Instant::now(), space));
-    }
-}
 
 #[derive(Clone)]
 pub(super) struct Network {
@@ -72,21 +53,29 @@ pub(super) struct Network {
     pub(super) store: StoreId,
     pub(super) disk: Arc<Disk>,
     pub(super) log: Log,
+    pub(super) state: State,
     pub(super) contacts: Arc<Contacts>,
+    pub(super) transfers: Arc<Transfers>,
 }
 
 impl RaftNetworkFactory<Types> for Network {
     type Network = Client;
 
     async fn new_client(&mut self, voter: VoterId, Peer(name): &Peer) -> Client {
-        Client { network: self.clone(), name: name.clone(), recipient: Recipient { store: self.store, voter } }
+        let recipient = Recipient { store: self.store, voter };
+        Client { network: self.clone(), name: name.clone(), recipient, batch_size: MIN_BATCH_SIZE, delivered: None }
     }
 }
 
+#[derive(Clone)]
 pub(super) struct Client {
     network: Network,
     name: NodeName,
     recipient: Recipient,
+    /// Bytes of the entries in the next request.
+    batch_size: usize,
+    /// The last entry of a request whose entries were known to be new for the member.
+    delivered: Option<Position>,
 }
 
 impl Client {
@@ -95,20 +84,88 @@ impl Client {
     }
 
     async fn call(&self, vote: &VoteOf<Types>, call: RaftCall) -> Result<RaftResult, Failure> {
+        let first_entry = match &call {
+            RaftCall::Append { entries, .. } => entries.first().map(|entry| entry.position.index),
+            _ => None,
+        };
         let request = RaftRequest { recipient: self.recipient, vote: Vote::of(vote), call };
-        let call = self.node()?.call(&self.name, RAFT, request).timeout(TIMEOUT);
-        let response = call.await??;
-        self.network.contacts.add(self.recipient.voter, response.space);
+        let call = self.node()?.call(&self.name, RAFT, request).timeout(LONGEST);
+        let mut call = pin!(call.into_future());
+        let began = Instant::now();
+        let response = loop {
+            if let Ok(response) = timeout(INTERVAL, &mut call).await {
+                break response??;
+            }
+            // The request keeps openraft from purging its entries, so the log would fill the disk.
+            if first_entry.is_some_and(|index| self.network.log.is_surplus(index)) {
+                return Err("it is too far behind".into());
+            }
+            // Entries are still on their way while the member answers heartbeats.
+            let is_under_way = first_entry.is_some() && !self.network.contacts.is_silent(self.recipient.voter);
+            if began.elapsed() >= TIMEOUT && !is_under_way {
+                return Err("it has not responded in time".into());
+            }
+        };
+        self.network.contacts.on_response(self.recipient.voter, response.space);
         Ok(response.result)
     }
 
-    async fn append(&self, request: AppendEntriesRequest<Types>) -> Result<AppendResult<Types>, Failure> {
-        let last = request.last_log_id();
+    /// Sends the first entries of a request. openraft then repeats the others.
+    async fn append(&mut self, request: AppendEntriesRequest<Types>) -> Result<AppendResult<Types>, Failure> {
+        let mut entries = Vec::new();
+        let mut size = 0;
+        for entry in request.entries.into_iter().map(Entry::of) {
+            let entry_size = size_of(&entry) as usize;
+            if size > 0 && size + entry_size > self.batch_size {
+                break;
+            }
+            size += entry_size;
+            entries.push(entry);
+        }
         let previous = position(request.prev_log_id);
-        let entries = request.entries.into_iter().map(Entry::of).collect();
-        let call = RaftCall::Append { previous, entries, committed: position(request.leader_commit) };
-        match self.call(&request.vote, call).await? {
-            RaftResult::Appended(matched) if matched == position(last) => Ok(Ok(last)),
+        let last = entries.last().map(|entry| entry.position);
+        // While openraft searches for the end of a log, it sends entries that the member has, or must reject.
+        let is_continued = self.delivered == previous;
+        let needs_questions = !is_continued && size > MIN_BATCH_SIZE;
+        if needs_questions {
+            if let Ok(matched) = self.ask_for(&request.vote, last).await? {
+                return Ok(Ok(matched));
+            }
+            if let Err(error) = self.ask_for(&request.vote, previous).await? {
+                return Ok(Err(error));
+            }
+        }
+        let began = Instant::now();
+        let result = self.send_entries(&request.vote, previous, entries, position(request.leader_commit)).await;
+        self.batch_size = next_batch_size(self.batch_size, size, began.elapsed());
+        if (is_continued || needs_questions) && matches!(result, Ok(Ok(_))) {
+            self.delivered = last.or(previous);
+        }
+        result
+    }
+
+    /// Succeeds if the member has an entry, or a snapshot with it.
+    async fn ask_for(&self, vote: &VoteOf<Types>, entry: Option<Position>) -> Result<AppendResult<Types>, Failure> {
+        self.send_entries(vote, entry, Vec::new(), None).await
+    }
+
+    async fn send_entries(
+        &self,
+        vote: &VoteOf<Types>,
+        previous: Option<Position>,
+        entries: Vec<Entry>,
+        committed: Option<Position>,
+    ) -> Result<AppendResult<Types>, Failure> {
+        let contacts = &self.network.contacts;
+        let last = entries.last().map(|entry| entry.position).or(previous);
+        let result = self.call(vote, RaftCall::Append { previous, entries, committed }).await;
+        match result.inspect_err(|_| contacts.on_failure(self.recipient.voter))? {
+            RaftResult::Appended(matched) if matched == last => {
+                if let Some(last) = last {
+                    contacts.on_match(self.recipient.voter, last.index);
+                }
+                Ok(Ok(log_id(last)?))
+            }
             RaftResult::Conflict(conflict) if Some(conflict) == previous => {
                 Ok(Err(AppendError::Conflict { log_id: conflict.to_raft()?, hint: None }))
             }
@@ -135,10 +192,51 @@ impl Client {
         }
     }
 
-    /// The copy can be newer than the snapshot that openraft has asked for. The receiver then ignores some entries.
-    async fn send_snapshot(&self, vote: Vote, source: SnapshotFile) -> Result<VoteOf<Types>, Failure> {
-        let turn = self.network.contacts.copy_turn.lock().await;
-        let (path, applied) = match snapshot::copy(source.path()).await {
+    /// Returns the vote of the member when the log of this voter can continue its state, or when that vote is higher. The state
+    /// may also come from a former leader.
+    ///
+    /// openraft then assumes that the member has the snapshot that it has asked for. If it has an older one, the next request corrects
+    /// that. No entry is confirmed wrongly, because those of a snapshot are committed.
+    async fn provide_state(&self, vote: VoteOf<Types>) -> Result<VoteOf<Types>, Failure> {
+        let Network { transfers, log, .. } = &self.network;
+        let id = self.recipient.voter;
+        loop {
+            // A transfer that ends during the request may outdate its response.
+            let was_running = transfers.is_running(id);
+            match self.ask_for(&vote, log.purged()).await {
+                Ok(Ok(_)) => break,
+                Ok(Err(AppendError::HigherVote(higher))) => return Ok(higher),
+                // It does not respond while it installs the snapshot.
+                _ if was_running => {}
+                Ok(Err(AppendError::Conflict { .. })) => {
+                    transfers.start(id, self.network.state.last_index(), self.clone().transfer(Vote::of(&vote)));
+                }
+                Err(failure) => return Err(failure),
+            }
+            sleep(INTERVAL).await;
+        }
+        transfers.keep(|recipient| recipient != id);
+        lock(&transfers.failure).take_if(|(recipient, _)| *recipient == id);
+        Ok(vote)
+    }
+
+    async fn transfer(self, vote: Vote) {
+        let id = self.recipient.voter;
+        let sent = self.send_snapshot(vote).await;
+        *lock(&self.network.transfers.failure) = sent.as_ref().err().map(|failure| (id, explain(&**failure)));
+        match sent {
+            Ok(last) => self.network.contacts.on_match(id, last),
+            Err(failure) => {
+                tracing::warn!(target: TARGET, voter = %self.name, error = explain(&*failure), "cannot send a snapshot");
+                sleep(SNAPSHOT_DELAY).await;
+            }
+        }
+    }
+
+    /// Returns the last entry of the snapshot.
+    async fn send_snapshot(&self, vote: Vote) -> Result<u64, Failure> {
+        let turn = self.network.transfers.copy_turn.lock().await;
+        let (path, applied) = match snapshot::copy(self.network.disk.path()).await {
             Err(error @ StoreError::InvalidContent(_)) => return Err(self.network.disk.fail(error).into()),
             copied => copied?,
         };
@@ -161,7 +259,8 @@ impl Client {
         }
         let _ = chunks.finish();
         drop((file, path, turn));
-        Ok(response.await??.to_raft()?)
+        response.await??;
+        Ok(applied.last.map_or(0, |last| last.index))
     }
 
     fn unreachable(&self, failure: &Failure) -> Unreachable<Types> {
@@ -210,29 +309,37 @@ impl RaftNetworkV2<Types> for Client {
     async fn full_snapshot(
         &mut self,
         vote: VoteOf<Types>,
-        snapshot: SnapshotOf<Types, SnapshotFile>,
+        _: SnapshotOf<Types, SnapshotFile>,
         cancel: impl Future<Output = ReplicationClosed> + Send + 'static,
         _: RPCOption,
     ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
-        if self.network.contacts.space(self.recipient.voter).is_none() {
-            return Err(self.unreachable(&"it does not respond to heartbeats".into()).into());
-        }
-        let transfer = async {
-            let sent = self.send_snapshot(Vote::of(&vote), snapshot.snapshot).await;
-            let cause = sent.as_ref().err().map(|failure| (self.recipient.voter, explain(&**failure)));
-            *lock(&self.network.contacts.snapshot_failure) = cause;
-            let failure = match sent {
-                Ok(vote) => return Ok(SnapshotResponse::new(vote)),
-                Err(failure) => failure,
-            };
-            tracing::warn!(target: TARGET, voter = %self.name, error = explain(&*failure), "cannot send a snapshot");
-            sleep(SNAPSHOT_DELAY).await;
-            Err(self.unreachable(&failure).into())
-        };
-        tokio::select! {
+        let vote = tokio::select! {
             biased;
-            closed = cancel => Err(closed.into()),
-            result = transfer => result,
-        }
+            closed = cancel => return Err(closed.into()),
+            provided = self.provide_state(vote) => provided,
+        };
+        vote.map(SnapshotResponse::new).map_err(|failure| self.unreachable(&failure).into())
+    }
+}
+
+/// Returns the bytes that would take [`BATCH_TIME`] at the rate of the last request. A request that is small and quick shows
+/// only a lower bound for that rate.
+fn next_batch_size(present: usize, sent: usize, time: Duration) -> usize {
+    let fitting = (sent as f64 * BATCH_TIME.div_duration_f64(time.max(Duration::from_micros(1)))) as usize;
+    let size = if time > BATCH_TIME { fitting } else { fitting.max(present) };
+    size.clamp(MIN_BATCH_SIZE, BATCH_SIZE)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn batch_follows_the_rate_of_the_member() {
+        let next = |present, sent, millis| next_batch_size(present, sent, Duration::from_millis(millis));
+        assert_eq!(next(MIN_BATCH_SIZE, 60_000, 2), BATCH_SIZE);
+        assert_eq!(next(MIN_BATCH_SIZE, 60_000, 250), 240_000);
+        assert_eq!(next(BATCH_SIZE, 4_000_000, 16_000), 250_000);
+        assert_eq!([next(BATCH_SIZE, 100, 999), next(BATCH_SIZE, 100, 1001)], [BATCH_SIZE, MIN_BATCH_SIZE]);
     }
 }

@@ -1,5 +1,6 @@
 //! The calls between the handles and the voters of a store.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use distribute::rpc::RequestStream;
@@ -10,6 +11,7 @@ use super::format::{Entry, Members, Position, StoreId, Vote, VoterId};
 use super::operation::{Output, Query};
 use super::rules::Report;
 use super::space::Space;
+use super::witness::Run;
 use crate::error::StoreError;
 
 /// The nodes whose handle has found a store. While one of them runs, no other store is created.
@@ -19,7 +21,7 @@ pub(super) const STATUS: Method<(), Status> = Method::new("distribute.store.stat
 pub(super) const EXECUTE: Method<Request, Result<Response, Rejection>> = Method::new("distribute.store.execute");
 pub(super) const RAFT: Method<RaftRequest, Result<RaftResponse, Rejection>> = Method::new("distribute.store.raft");
 
-/// Streams the bytes of a snapshot. The response has the vote of the receiver, which has installed it unless that is higher.
+/// Streams the bytes of a snapshot. The response has the vote of the receiver. If that is higher, it may not have installed them.
 pub(super) const SNAPSHOT: Method<SnapshotRequest, Result<Vote, Rejection>, RequestStream<Bytes>> =
     Method::new("distribute.store.snapshot");
 
@@ -49,6 +51,14 @@ pub(super) struct VoterStatus {
     pub(super) snapshot_failure: Option<(VoterId, String)>,
     /// Whether the node should lead: it does not stop, and its disk is neither stalled nor full.
     pub(super) is_fit: bool,
+    /// The last entry of the log. Voters of 0.1.5 send none of the following fields.
+    #[serde(default)]
+    pub(super) appended: Option<u64>,
+    #[serde(default)]
+    pub(super) run: Option<Run>,
+    /// The other members that have returned with an older file.
+    #[serde(default)]
+    pub(super) reverted: BTreeSet<VoterId>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

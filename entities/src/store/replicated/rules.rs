@@ -128,7 +128,7 @@ pub(super) struct Leadership<'a> {
     /// The list of the leader.
     pub(super) list: &'a List,
     pub(super) reports: &'a Reports,
-    /// The members that respond, and have the recent entries.
+    /// The members that respond, and have the recent entries. The leader is one of them.
     pub(super) caught_up: &'a BTreeSet<VoterId>,
 }
 
@@ -154,15 +154,23 @@ impl Leadership<'_> {
             Some((name.clone(), id))
         };
         let listed: Option<Voters> = self.list.iter().map(choose).collect();
-        let wanted = match listed {
-            Some(listed) if is_agreed => listed,
-            _ => present.keys().filter_map(choose).collect(),
-        };
-        if wanted != present {
+        let replaced: Voters = present.keys().filter_map(choose).collect();
+        let mut candidates = listed.filter(|_| is_agreed).into_iter().chain([replaced]);
+        let wanted = candidates.find(|voters| self.has_working_majority(voters));
+        if let Some(wanted) = wanted.filter(|wanted| *wanted != present) {
             let voters = vec![present.into_values().collect(), wanted.into_values().collect()];
             return Some(Step::Members(Members { voters, nodes: with_learners }));
         }
         (!self.is_adopted && is_agreed && present.keys().eq(self.list)).then_some(Step::Adopt)
+    }
+
+    /// Each later entry needs a majority of the new voters, even one that would undo the change.
+    fn has_working_majority(&self, voters: &Voters) -> bool {
+        let works = |(name, id): &(&NodeName, &VoterId)| {
+            let content = self.reports.get(name).map(|report| report.content);
+            self.caught_up.contains(id) && content == Some(Content::Joined(**id, self.store))
+        };
+        2 * voters.iter().filter(works).count() > voters.len()
     }
 
     /// Returns the members after a change, which a former leader may have begun.

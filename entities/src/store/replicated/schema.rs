@@ -1,4 +1,4 @@
-//! The tables in the file of a voter: the state, the log, and four single values. Each row has a checksum.
+//! The tables in the file of a voter: the state, the log, and some single values. Each row has a checksum.
 //! The functions run in a transaction of the caller.
 
 use std::ops::Range;
@@ -7,9 +7,11 @@ use distribute::message::Envelope;
 use distribute::{Bytes, Message};
 use rusqlite::{Connection, Error, OptionalExtension, Result, params, params_from_iter};
 
-use super::format::{Applied, Entry, Identity, Position, Vote};
+use super::format::{Applied, Commits, Entry, Identity, Position, Vote};
+use super::witness::Witness;
+use crate::store::sqlite::digest::verify_pages;
 use crate::store::sqlite::tables::{records, timers};
-use crate::store::sqlite::{FORMAT_TABLE, column};
+use crate::store::sqlite::{FORMAT_TABLE, column, damaged};
 
 /// The first four tables must accept the statements of `SqliteStore`.
 const TABLES: &str = "
@@ -113,6 +115,14 @@ impl Value for Applied {
     const NAME: &'static str = "applied";
 }
 
+impl Value for Commits {
+    const NAME: &'static str = "commits";
+}
+
+impl Value for Witness {
+    const NAME: &'static str = "witness";
+}
+
 /// The last entry that has left the log.
 impl Value for Position {
     const NAME: &'static str = "purged";
@@ -128,6 +138,7 @@ pub(super) fn create(connection: &Connection) -> Result<()> {
 
 /// Converts the tables of a `SqliteStore`, which rejects the result.
 pub(super) fn from_plain(connection: &Connection) -> Result<()> {
+    drop_views_and_triggers(connection)?;
     connection.execute_batch(timers::TABLE)?;
     connection.execute_batch(records::TABLE)?;
     connection.execute_batch("DROP TABLE distribute_entities_format; DROP INDEX distribute_entities_timers_by_time")?;
@@ -145,6 +156,7 @@ pub(super) fn from_plain(connection: &Connection) -> Result<()> {
 
 /// Converts the tables for a `SqliteStore`.
 pub(super) fn into_plain(connection: &Connection) -> Result<()> {
+    drop_views_and_triggers(connection)?;
     connection.execute_batch(
         "DROP TABLE distribute_store_format; DROP TABLE distribute_store_values; DROP TABLE distribute_store_log",
     )?;
@@ -157,12 +169,12 @@ pub(super) fn into_plain(connection: &Connection) -> Result<()> {
     connection.execute_batch(FORMAT_TABLE)
 }
 
-/// Reads the whole file, and fails if a page or an index is malformed.
-pub(super) fn verify_pages(connection: &Connection) -> Result<()> {
-    match column::<String>(connection, "PRAGMA main.integrity_check(1)")?.pop() {
-        Some(finding) if finding != "ok" => Err(damaged(finding)),
-        _ => Ok(()),
-    }
+/// They would refer to the tables that a conversion drops, and SQLite then refuses to alter any table. Release 0.1.5 has left
+/// such views in the files of voters.
+fn drop_views_and_triggers(connection: &Connection) -> Result<()> {
+    let query = r#"
+        SELECT format('DROP %s IF EXISTS "%w"', type, name) FROM sqlite_schema WHERE type IN ('view', 'trigger')"#;
+    column::<String>(connection, query)?.iter().try_for_each(|statement| connection.execute_batch(statement))
 }
 
 /// Like [`verify_pages`], and checks each checksum.
@@ -263,9 +275,4 @@ pub(super) fn decode<M: Message>(encoded: Bytes) -> Result<M> {
 
 pub(super) fn differing_index() -> Error {
     damaged("an index differs from its copy")
-}
-
-/// Returns an error that becomes [`InvalidContent`](crate::StoreError::InvalidContent).
-fn damaged(cause: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> Error {
-    Error::UserFunctionError(cause.into())
 }

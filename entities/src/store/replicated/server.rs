@@ -121,7 +121,10 @@ fn voter_status(voter: &Voter, is_stopping: bool) -> VoterStatus {
         space,
         sync_time: voter.disk.sync_time(),
         is_stalled,
-        snapshot_failure: voter.contacts.snapshot_failure(),
+        snapshot_failure: lock(&voter.transfers.failure).clone(),
         is_fit,
+        appended: voter.log.last_index(),
+        run: Some(voter.disk.run()),
+        reverted: lock(&voter.witness).reverted.clone(),
     }
 }

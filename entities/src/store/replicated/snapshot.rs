@@ -7,13 +7,15 @@ use rusqlite::Connection;
 use tempfile::{NamedTempFile, TempPath};
 use tokio::task::spawn_blocking;
 
+use super::connections::connect;
 use super::disk::{Disk, Writer};
-use super::file::{self, Format, connect, snapshot_directory};
+use super::file::snapshot_directory;
 use super::format::Applied;
 use super::schema;
 use crate::error::StoreError;
 use crate::store::sqlite::files::file_error;
-use crate::store::sqlite::{IfMissing, stopped, store_error};
+use crate::store::sqlite::opening::{Format, IfMissing, format};
+use crate::store::sqlite::{stopped, store_error};
 
 /// A file whose state can replace that of another one.
 pub(super) enum SnapshotFile {
@@ -64,7 +66,7 @@ pub(super) async fn verify(path: &Path) -> Result<Applied, StoreError> {
     let verify = move || {
         let failed = |error| store_error(&path, &error);
         let connection = connect(&path, IfMissing::Fail)?;
-        if file::format(&path, &connection)? != Format::Voter {
+        if format(&path, &connection)? != Format::Voter {
             return Err(StoreError::InvalidContent(format!("{} is no snapshot", path.display())));
         }
         schema::verify(&connection).map_err(failed)?;

@@ -11,6 +11,29 @@ use crate::store::sqlite::room::Purpose;
 /// in the log and in the state, and as much again in the write-ahead log of SQLite.
 pub(super) const MIN_FREE_SIZE: u64 = 128 << 20;
 
+/// The sizes of a voter's file and disk, in bytes.
+#[derive(Clone, Copy)]
+pub(super) struct Usage {
+    /// Free space on the disk.
+    pub(super) on_disk: u64,
+    /// Free pages of the file.
+    pub(super) in_file: u64,
+    /// Pages of the state and of the log.
+    pub(super) used: u64,
+}
+
+impl Usage {
+    pub(super) fn space(self) -> Space {
+        Space::new(self.on_disk, self.in_file)
+    }
+
+    /// Returns the space beyond the minimum for new data that would remain beside another file of this size.
+    pub(super) fn spare_beside(self, size: u64) -> u64 {
+        let Space(space) = Space::new(self.on_disk.saturating_sub(size), self.in_file);
+        space.saturating_sub(MIN_FREE_SIZE)
+    }
+}
+
 /// The space into which the file of a voter can grow, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Space(u64);

@@ -35,6 +35,10 @@ impl State {
         lock(&self.applied).clone()
     }
 
+    pub(super) fn last_index(&self) -> u64 {
+        lock(&self.applied).last.map_or(0, |last| last.index)
+    }
+
     pub(super) fn is_adopted(&self) -> bool {
         lock(&self.applied).is_adopted
     }

@@ -56,6 +56,10 @@ impl Statuses {
         self.voters(store).filter_map(|voter| voter.leader.as_ref()).max_by_key(|leader| leader.term)
     }
 
+    pub(super) fn of_leader(&self, store: StoreId) -> Option<&VoterStatus> {
+        self.get(&self.leader(store)?.node)?.voter.as_ref()
+    }
+
     /// Returns a store that serves.
     pub(super) fn adopted_store(&self) -> Option<StoreId> {
         let (_, status) = self.iter().find(|(_, status)| status.voter.as_ref().is_some_and(|it| it.is_adopted))?;

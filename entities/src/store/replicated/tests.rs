@@ -46,7 +46,7 @@ impl StoreBuilder<Types, Log, State, TempDir> for Replay {
     async fn build(&self) -> Result<(TempDir, Log, State), StorageError<Types>> {
         let directory = tempfile::tempdir().unwrap();
         let (file, _) = VoterFile::open(directory.path().join("store.db"), Peer::default().0).unwrap();
-        let disk = Arc::new(Disk::open(&file.path).await.unwrap());
+        let disk = Arc::new(Disk::open(&file.path, 1).await.unwrap());
         Ok((directory, Log::load(disk.clone()).await.unwrap(), State::load(disk).await.unwrap()))
     }
 }

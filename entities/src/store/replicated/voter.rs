@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 use std::path::Path;
-use std::sync::Arc;
-use std::time::SystemTime;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, SystemTime};
 
 use distribute::Bytes;
 use distribute::message::Envelope;
@@ -15,11 +15,13 @@ use openraft::raft::{AppendEntriesRequest, AppendError, TransferLeaderRequest, V
 use openraft::{Raft, RaftMetrics, ReadPolicy};
 use rusqlite::Connection;
 use tokio::io::AsyncWriteExt;
+use tokio::time::timeout;
 
+use super::contacts::Contacts;
 use super::disk::Disk;
 use super::format::{Command, Entry, Members, Position, StoreId, Vote, VoterId};
 use super::log::Log;
-use super::network::{Contacts, Network};
+use super::network::Network;
 use super::operation::{Output, Update, check_size};
 use super::protocol::{Operation, RaftCall, RaftResponse, RaftResult, Rejection, Response, Summary};
 use super::raft::{self, Invalid, Types, log_id, position};
@@ -27,11 +29,16 @@ use super::schema;
 use super::snapshot::{self, SnapshotFile};
 use super::space::{MIN_FREE_SIZE, Space};
 use super::state::{self, State};
+use super::transfers::Transfers;
 use super::window::Window;
+use super::witness::Witness;
 use crate::TARGET;
 use crate::error::{StoreError, explain};
 use crate::store::sqlite::files::file_error;
 use crate::store::sqlite::room::Purpose;
+
+/// Time limit for each chunk of a snapshot. A sender that hangs must not keep the next one waiting.
+const CHUNK_TIMEOUT: Duration = Duration::from_secs(120);
 
 pub(super) struct Voter {
     pub(super) id: VoterId,
@@ -41,6 +48,10 @@ pub(super) struct Voter {
     pub(super) log: Log,
     pub(super) state: State,
     pub(super) contacts: Arc<Contacts>,
+    pub(super) transfers: Arc<Transfers>,
+    pub(super) witness: Mutex<Witness>,
+    /// The disk has space for only one snapshot, but a former leader and the present one may both send theirs.
+    snapshot_turn: tokio::sync::Mutex<()>,
     /// Bounds the uncommitted entries.
     window: Window,
 }
@@ -63,15 +74,37 @@ impl From<Invalid> for Rejection {
 
 impl Voter {
     pub(super) async fn start(node: WeakNode, path: &Path, id: VoterId, store: StoreId) -> Result<Self, StoreError> {
-        let disk = Arc::new(Disk::open(path).await?);
+        let disk = Arc::new(Disk::open(path, id).await?);
         let started = async {
             let log = Log::load(disk.clone()).await?;
             let state = State::load(disk.clone()).await?;
             let contacts = Arc::<Contacts>::default();
-            let network = Network { node, store, disk: disk.clone(), log: log.clone(), contacts: contacts.clone() };
+            let transfers = Arc::<Transfers>::default();
+            let witness = Mutex::new(disk.read(schema::get).await?.unwrap_or_default());
+            let network = Network {
+                node,
+                store,
+                disk: disk.clone(),
+                log: log.clone(),
+                state: state.clone(),
+                contacts: contacts.clone(),
+                transfers: transfers.clone(),
+            };
             let raft = Raft::new(id, Arc::new(raft::config()), network, log.clone(), state.clone()).await;
             let raft = raft.map_err(|error| disk.failure().unwrap_or_else(|| unavailable(error)))?;
-            Ok(Self { id, store, raft, disk: disk.clone(), log, state, contacts, window: Window::new() })
+            Ok(Self {
+                id,
+                store,
+                raft,
+                disk: disk.clone(),
+                log,
+                state,
+                contacts,
+                transfers,
+                witness,
+                snapshot_turn: tokio::sync::Mutex::default(),
+                window: Window::new(),
+            })
         };
         let started = started.await;
         if started.is_err() {
@@ -82,6 +115,7 @@ impl Voter {
 
     pub(super) async fn stop(&self) {
         let _ = self.raft.shutdown().await;
+        self.transfers.keep(|_| false);
         self.disk.close().await;
     }
 
@@ -217,10 +251,11 @@ impl Voter {
     }
 
     pub(super) async fn on_snapshot(&self, vote: Vote, mut chunks: RequestStream<Bytes>) -> Result<Vote, Rejection> {
+        let _turn = self.snapshot_turn.lock().await;
         let (file, path) = snapshot::temporary(self.disk.path()).await?.into_parts();
         let mut file = tokio::fs::File::from_std(file);
         let failed = |error| file_error(&path, &error);
-        while let Some(chunk) = chunks.next().await {
+        while let Some(chunk) = timeout(CHUNK_TIMEOUT, chunks.next()).await.map_err(unavailable)? {
             file.write_all(&chunk.map_err(unavailable)?).await.map_err(failed)?;
         }
         file.flush().await.map_err(failed)?;
@@ -229,6 +264,10 @@ impl Voter {
         let Some(last) = applied.last.filter(|last| last.term <= vote.term) else { return Err(Invalid.into()) };
         let snapshot = openraft::Snapshot { meta: state::meta(&applied)?, snapshot: SnapshotFile::Temporary(path) };
         tracing::info!(target: TARGET, index = last.index, "installing a snapshot");
+        // The sender may have lost an election meanwhile. The log of each later leader has these committed entries too.
+        let own = Vote::of(&self.metrics().vote);
+        let follows_later_leader = own.term > vote.term && own.is_committed && own.candidate != self.id;
+        let vote = if follows_later_leader { own } else { vote };
         let response = self.raft.install_full_snapshot(vote.to_raft()?, snapshot).await.map_err(unavailable)?;
         Ok(Vote::of(&response.vote))
     }

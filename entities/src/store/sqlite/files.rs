@@ -3,16 +3,16 @@
 //! Of a running store, only the log is opened here. Closing one of the other files would release the locks of this process.
 
 use std::fs::{self, File, Metadata};
-use std::hash::{BuildHasher, RandomState};
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
-
-use rusqlite::Connection;
 
 use super::MIN_FILE_SIZE;
 use crate::error::StoreError;
 
 const SUFFIXES: [&str; 2] = ["-wal", "-shm"];
+
+/// Number of symbolic links that Linux follows in one path.
+const MAX_LINKS: usize = 40;
 
 /// Device and number of a file.
 type FileId = (u64, u64);
@@ -54,56 +54,67 @@ impl Files {
         let mut start = [0; 4];
         File::open(&self.log).and_then(|mut log| log.read_exact(&mut start)).is_ok() && start == [0; 4]
     }
+}
 
-    /// Lets `fill` write an empty file, which gets the name `target` when it is complete and on the disk.
-    pub(crate) fn backup<T>(
-        &self,
-        target: &Path,
-        fill: impl FnOnce(&Path) -> Result<T, StoreError>,
-    ) -> Result<T, StoreError> {
-        self.check().map_err(StoreError::InvalidLocation)?;
-        // SQLite would apply a remaining log to the copy.
-        for path in ["", "-wal", "-journal"].map(|suffix| with_suffix(target, suffix)) {
-            if path.symlink_metadata().is_ok() {
-                return Err(StoreError::InvalidLocation(format!("{} already exists", path.display())));
-            }
-        }
-        let partial = with_suffix(target, &format!(".{:016x}.partial", RandomState::new().hash_one(())));
-        let copied = self.copy(&partial, target, fill);
-        let _ = fs::remove_file(&partial);
-        copied
-    }
-
-    fn copy<T>(
-        &self,
-        partial: &Path,
-        target: &Path,
-        fill: impl FnOnce(&Path) -> Result<T, StoreError>,
-    ) -> Result<T, StoreError> {
-        let failed = |error| file_error(target, &error);
-        let file = File::create_new(partial).map_err(failed)?;
-        // Some file systems have no permissions.
-        let _ = file.set_permissions(self.path.metadata().map_err(failed)?.permissions());
-        let filled = fill(partial)?;
-        file.sync_all().map_err(failed)?;
-        drop(file);
-        // Unlike a rename, a link replaces no file. Not all file systems have links.
-        match fs::hard_link(partial, target) {
-            Err(error) if error.kind() != io::ErrorKind::AlreadyExists => {
-                fs::rename(partial, target).map_err(failed)?
-            }
-            linked => linked.map_err(failed)?,
-        }
-        if let Some(directory) = target.parent().filter(|_| cfg!(unix)) {
-            File::open(directory).and_then(|directory| directory.sync_all()).map_err(failed)?;
-        }
-        Ok(filled)
+/// Returns the reason why a database and its log have parted, or are likely to, with the remedy.
+pub(crate) fn separation(path: &Path) -> Option<String> {
+    let database = resolve(path);
+    let log = with_suffix(&database, "-wal");
+    let file = database.metadata().ok().filter(Metadata::is_file);
+    let has_content = |file: &Metadata| file.len() > 0;
+    // Both conditions end with a repeated question, because another process may open or close the store meanwhile.
+    let is_log_alone = log.metadata().is_ok_and(|log| has_content(&log))
+        && !database.metadata().is_ok_and(|database| has_content(&database));
+    // SQLite creates the index after the log, and removes it before.
+    let index = with_suffix(&database, "-shm");
+    let is_log_missing = file.as_ref().is_some_and(has_content) && index.exists() && !log.exists() && index.exists();
+    let index = index.display();
+    let path = path.display();
+    let log = log.display();
+    if is_mount_point(&database) {
+        Some(format!("{path} is mounted alone, so its volume lacks {log}; mount the directory of the file instead"))
+    } else if file.is_some_and(|file| link_count(&file) > 1) {
+        Some(format!("{path} has several hard links, and each name gets another log; remove the other links"))
+    } else if is_log_alone {
+        Some(format!(
+            "{log} is left without its database; put {path} back, or delete all files that start with its name"
+        ))
+    } else if is_log_missing {
+        Some(format!("{log} was removed after a crash; put it back, or delete {index} to do without its changes"))
+    } else {
+        None
     }
 }
 
-/// Writes one snapshot of a database into an empty file.
-pub(crate) fn copy_database(source: &Connection, target: &Path) -> rusqlite::Result<()> {
-    source.execute("VACUUM INTO CAST(?1 AS TEXT)", [target.as_os_str().as_encoded_bytes()]).map(drop)
+/// Only Linux can mount a single file. Its device tells nothing, because overlayfs also gives files other devices.
+fn is_mount_point(file: &Path) -> bool {
+    let Ok(mounts) = fs::read("/proc/self/mountinfo") else { return false };
+    let mut escaped = Vec::new();
+    for &byte in file.as_os_str().as_encoded_bytes() {
+        match byte {
+            b' ' | b'\t' | b'\n' | b'\\' => escaped.extend(format!("\\{byte:03o}").bytes()),
+            _ => escaped.push(byte),
+        }
+    }
+    let mut mount_points =
+        mounts.split(|byte| *byte == b'\n').filter_map(|line| line.split(|byte| *byte == b' ').nth(4));
+    file.is_file() && mount_points.any(|mount_point| mount_point == escaped)
+}
+
+/// Returns the path of a file that belongs to a database. All paths of the database lead to the same one, as in SQLite.
+pub(crate) fn beside(database: &Path, suffix: &str) -> PathBuf {
+    with_suffix(&resolve(database), suffix)
+}
+
+/// Follows symbolic links, also if their target does not exist yet.
+fn resolve(path: &Path) -> PathBuf {
+    let mut path = path.to_owned();
+    for _ in 0..MAX_LINKS {
+        let Ok(target) = path.read_link() else { break };
+        path.pop();
+        path.push(target);
+    }
+    path.canonicalize().unwrap_or(path)
 }
 
 /// Returns the size of a database in bytes, unless a log or a journal may complete it.
@@ -129,6 +140,16 @@ fn file_id(file: &Metadata) -> FileId {
 #[cfg(not(unix))]
 fn file_id(_: &Metadata) -> FileId {
     (0, 0)
+}
+
+#[cfg(unix)]
+fn link_count(file: &Metadata) -> u64 {
+    std::os::unix::fs::MetadataExt::nlink(file)
+}
+
+#[cfg(not(unix))]
+fn link_count(_: &Metadata) -> u64 {
+    1
 }
 
 pub(crate) fn file_error(path: &Path, error: &io::Error) -> StoreError {

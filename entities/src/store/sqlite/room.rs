@@ -63,7 +63,7 @@ pub(crate) struct Pages {
 }
 
 impl Pages {
-    fn used(self) -> u64 {
+    pub(crate) fn used(self) -> u64 {
         self.all.saturating_sub(self.free)
     }
 }

@@ -13,7 +13,7 @@ use crate::error::StoreError;
 const FIRST_SAFE_VERSION: i32 = 3_051_003;
 
 #[derive(Debug)]
-pub(super) struct WriteLock(PathBuf);
+pub(crate) struct WriteLock(PathBuf);
 
 impl WriteLock {
     /// Returns `None` if this version of SQLite needs no lock.

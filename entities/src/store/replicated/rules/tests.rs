@@ -169,6 +169,18 @@ impl Model {
                         Leadership { store, members, is_adopted: *is_adopted, list: &list, reports, caught_up };
                     let Some(step) = leadership.next_step() else { continue };
                     check_step(&leadership, &step, view == 0);
+                    // The leader must know of a lost disk if it has a true report, or if that voter has stopped responding.
+                    let has_file = |id| world.node_of(Content::Joined(id, store)).is_some();
+                    let responding = caught_up.iter().copied().filter(|id| has_file(*id)).collect();
+                    let informed_steps = [
+                        Some(step.clone()).filter(|_| view == 0),
+                        Leadership { caught_up: &responding, ..leadership }.next_step(),
+                    ];
+                    for step in informed_steps {
+                        if let Some(Step::Members(members)) = step {
+                            assert!(members.has_quorum(has_file), "{members:?} has no quorum in {world:#?}");
+                        }
+                    }
                     let mut next = world.clone();
                     let state = next.stores.get_mut(&store).unwrap();
                     match step {
@@ -321,6 +333,11 @@ fn list_with_another_voter_is_adopted_while_a_disk_is_lost() {
 fn lists_of_one_and_of_five_are_adopted() {
     check_progress(Scenario { next_list: Some(&[1]), ..THREE });
     check_progress(Scenario { lists: &[FIRST; 5], next_list: Some(&[0, 1, 2, 3, 4]), ..THREE });
+}
+
+#[test]
+fn shorter_list_keeps_a_working_majority_while_disks_are_lost() {
+    check_progress(Scenario { next_list: Some(&[1]), plain: Some(0), may_create: false, max_wipes: 1, ..THREE });
 }
 
 #[test]

@@ -6,12 +6,12 @@ use distribute::Bytes;
 use distribute::message::Envelope;
 use rusqlite::{Connection, Result};
 
-use super::super::file::connect;
+use super::super::connections::connect;
 use super::super::format::{Command, Entry, Payload, Position};
 use super::super::operation::{Action, Output, Query, Update, apply};
 use super::super::schema;
 use crate::key::{Key, SHARDS};
-use crate::store::sqlite::IfMissing;
+use crate::store::sqlite::opening::IfMissing;
 use crate::store::{
     Change, CheckedWrite, KeyScan, Record, RecordRemoval, RecordScan, RecordWrite, TimerChange, TimerScan, Write,
     digest, shard_row,

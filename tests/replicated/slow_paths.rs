@@ -1,0 +1,122 @@
+//! Entries and snapshots that take long to reach a member.
+
+use kit::log::Log;
+use kit::{ip, millis, print_measurement, secs, until, within};
+use tokio::time::{Instant, sleep};
+
+use crate::load::Load;
+use crate::site::{CLIENT, Mode, Site, VOTERS, claim_shards, put, save};
+use crate::snapshots::{log, site_with_slow_path, write_mib};
+
+const MIB: usize = 1 << 20;
+
+/// 2 Mbit/s, in bytes per second.
+const RATE: u64 = 250_000;
+
+#[tokio::test(start_paused = true)]
+async fn backlog_passes_a_slow_path_once() {
+    for (count, size, rate) in [(6, MIB, RATE), (1, 6 * MIB, RATE), (40, 50_000, RATE / 8)] {
+        let mut site = Site::new().await;
+        claim_shards(&site.store(CLIENT)).await;
+        site.stop(&[3]).await;
+        for sequence in 1..=count {
+            save(&site.store(CLIENT), "a", sequence, size).await.unwrap();
+        }
+        site.set_rate(3, rate);
+        let began = Instant::now();
+        site.start_all(&[3], &VOTERS, Mode::OpenExisting).await;
+        let least = secs(count * size as u64 / rate);
+        assert!(began.elapsed() < least.mul_f64(1.3) + secs(5), "{:?} instead of {least:?}", began.elapsed());
+        site.assert_equal_states(&VOTERS).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn large_write_to_two_slow_followers_is_reported_and_ends() {
+    let site = Site::new().await;
+    claim_shards(&site.store(CLIENT)).await;
+    let (_, leader) = site.leader().await;
+    VOTERS.into_iter().for_each(|host| site.set_rate(host, RATE));
+    let load = Load::start(site.store(CLIENT));
+    let store = site.store(CLIENT);
+    let saving = tokio::spawn(async move { save(&store, "a", 1, 6 * MIB).await });
+    site.await_stall(leader, "is behind").await;
+    assert!(saving.await.unwrap().is_err(), "the write takes longer than its caller waits");
+    let service = load.finish().await;
+    assert!(service.pause < secs(40), "{service:?}");
+    site.settle().await;
+    site.assert_equal_states(&VOTERS).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn snapshot_ends_although_another_voter_keeps_pausing() {
+    for (pause, interval, is_leader) in [(700, 20, false), (700, 5, false), (2000, 10, false), (2000, 10, true)] {
+        let mut site = site_with_slow_path(3).await;
+        site.stop(&[3]).await;
+        site.wipe(3);
+        put(&site.store(CLIENT), "a", "first").await;
+        let (log, _capture) = Log::capture(tracing::Level::INFO);
+        let began = Instant::now();
+        site.start(3, &VOTERS, Mode::OpenExisting).await;
+        let mut sequence = 0;
+        while site.is_waiting(3) {
+            sleep(secs(interval)).await;
+            // These entries follow the snapshot, and take half of the path.
+            sequence += 1;
+            let _ = save(&site.store(CLIENT), "later", sequence, 100_000 * interval as usize).await;
+            let (_, leader) = site.leader().await;
+            let host = if is_leader { leader } else { 3 - leader.min(2) };
+            site.world.network.freeze(ip(host));
+            sleep(millis(pause)).await;
+            site.world.network.thaw(ip(host));
+            // The snapshot and the entries need up to 77 s on this path.
+            assert!(began.elapsed() < secs(100), "{:?}", site.stalls(3));
+        }
+        let transfers = log.with_message("sending a snapshot").len();
+        print_measurement(format!("{pause} ms every {interval} s: {:?}, {transfers} transfers", began.elapsed()));
+        assert!(transfers <= 2, "each voter sends at most one");
+        site.assert_equal_states(&VOTERS).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn snapshot_ends_although_the_leader_keeps_changing() {
+    const NEW: [u8; 3] = [1, 2, 4];
+    let mut site = site_with_slow_path(4).await;
+    site.start(4, &NEW, Mode::OpenExisting).await;
+    for host in VOTERS {
+        site.restart(host, &NEW).await;
+    }
+    let (log, _capture) = Log::capture(tracing::Level::INFO);
+    let (first_term, _) = site.leader().await;
+    let began = Instant::now();
+    while log.with_message("installing a snapshot").is_empty() {
+        sleep(secs(6)).await;
+        let (_, leader) = site.leader().await;
+        site.world.network.freeze(ip(leader));
+        sleep(secs(2)).await;
+        site.world.network.thaw(ip(leader));
+        assert!(began.elapsed() < secs(60), "{:?}", site.stalls(4));
+    }
+    assert!(site.leader().await.0 >= first_term + 3);
+    within(secs(20), site.settle()).await;
+    assert_eq!(log.with_message("installing a snapshot").len(), 1);
+    site.assert_equal_states(&NEW).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn log_is_kept_for_a_slow_member_only_while_it_makes_progress() {
+    let site = Site::new().await;
+    claim_shards(&site.store(CLIENT)).await;
+    let (_, leader) = site.leader().await;
+    let follower = site.follower().await;
+    let conditions = distribute::sim::Conditions::default().latency(millis(1)).bandwidth(RATE);
+    site.world.network.set_conditions_between(ip(leader), ip(follower), conditions);
+    write_mib(&site, "a", 48).await;
+    sleep(secs(20)).await;
+    assert!(log(&site, leader).1 >= 40);
+    site.world.network.freeze(ip(follower));
+    let began = Instant::now();
+    until("the log is purged", || log(&site, leader).1 <= 33).await;
+    assert!(began.elapsed() < secs(25));
+}
