@@ -97,3 +97,33 @@ async fn voter_with_a_view_that_an_earlier_release_has_broken_is_backed_up() {
     ReplicatedStore::backup(site.path(1), &backup).await.unwrap();
     assert_eq!(restore(&mut site, &backup).await, "first");
 }
+
+#[tokio::test(start_paused = true)]
+async fn backup_is_rejected_beside_the_log_of_an_earlier_file_but_not_beside_its_own() {
+    let (mut site, backups) = backups().await;
+    let earlier = SqliteStore::open(site.path(2)).await.unwrap();
+    put(&earlier, "a", "pay 2000").await;
+    for backup in backups {
+        site.wipe(1);
+        fs::copy(&backup, site.path(1)).unwrap();
+        fs::copy(site.file(2, "-wal"), site.file(1, "-wal")).unwrap();
+        let errors = [rejection(&site, 1, &site.path(1)).await, SqliteStore::open(site.path(1)).await.unwrap_err()];
+        for error in errors {
+            assert!(error.to_string().contains("store.db-wal belongs to an earlier file"), "{error}");
+        }
+
+        // A store before 0.1.6 keeps the digest, and is killed.
+        site.wipe(3);
+        fs::copy(&backup, site.path(3)).unwrap();
+        let old_store = connect(&site.path(3));
+        old_store.pragma_update(None, "journal_mode", "WAL").unwrap();
+        old_store.execute("UPDATE distribute_entities_rows SET value = CAST('changed' AS BLOB)", []).unwrap();
+        let image = site.image(3);
+        site.restore_image(1, &image);
+        assert_eq!(get(&SqliteStore::open(site.path(1)).await.unwrap(), "a").await.unwrap(), "changed");
+        site.restore_image(1, &image);
+        site.start_all(&[1], &[1], Mode::OpenExisting).await;
+        assert_eq!(get(&site.store(1), "a").await.unwrap(), "changed");
+        site.stop(&[1]).await;
+    }
+}

@@ -38,6 +38,14 @@ async fn histories_under_random_faults_are_linearizable() {
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn histories_with_damaged_files_are_linearizable() {
+    for seed in kit::test_env::seeds(0..2) {
+        println!("seed {seed}");
+        search(seed, &["damage"]).await;
+    }
+}
+
 /// It runs in real time, because virtual time waits for each transaction.
 #[tokio::test]
 #[ignore = "needs power_cut.c"]

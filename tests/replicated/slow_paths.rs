@@ -1,5 +1,6 @@
 //! Entries and snapshots that take long to reach a member.
 
+use distribute::sim::Conditions;
 use kit::log::Log;
 use kit::{ip, millis, print_measurement, secs, until, within};
 use tokio::time::{Instant, sleep};
@@ -105,12 +106,48 @@ async fn snapshot_ends_although_the_leader_keeps_changing() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn slow_snapshot_of_a_former_leader_delays_no_other() {
+    const NEW: [u8; 3] = [1, 2, 4];
+    let mut site = site_with_slow_path(4).await;
+    site.start(4, &NEW, Mode::OpenExisting).await;
+    for host in VOTERS {
+        site.restart(host, &NEW).await;
+    }
+    sleep(secs(2)).await;
+    let (_, leader) = site.leader().await;
+    for host in VOTERS.into_iter().filter(|host| *host != leader) {
+        site.world.network.set_conditions_between(ip(host), ip(4), Conditions::default().latency(millis(1)));
+    }
+    site.world.network.freeze(ip(leader));
+    sleep(secs(2)).await;
+    site.world.network.thaw(ip(leader));
+    within(secs(10), site.settle()).await;
+    let has_copy = |host| site.file(host, "-snapshots").read_dir().is_ok_and(|mut files| files.next().is_some());
+    assert!(![1, 2, 3, 4].into_iter().any(has_copy));
+}
+
+#[tokio::test(start_paused = true)]
+async fn backlog_passes_a_long_path_in_few_requests() {
+    let mut site = Site::new().await;
+    claim_shards(&site.store(CLIENT)).await;
+    site.stop(&[3]).await;
+    for sequence in 1..=120 {
+        save(&site.store(CLIENT), "a", sequence, 50_000).await.unwrap();
+    }
+    for host in [1, 2] {
+        site.world.network.set_conditions_between(ip(host), ip(3), Conditions::default().latency(millis(550)));
+    }
+    site.start(3, &VOTERS, Mode::OpenExisting).await;
+    within(secs(45), site.assert_equal_states(&VOTERS)).await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn log_is_kept_for_a_slow_member_only_while_it_makes_progress() {
     let site = Site::new().await;
     claim_shards(&site.store(CLIENT)).await;
     let (_, leader) = site.leader().await;
     let follower = site.follower().await;
-    let conditions = distribute::sim::Conditions::default().latency(millis(1)).bandwidth(RATE);
+    let conditions = Conditions::default().latency(millis(1)).bandwidth(RATE);
     site.world.network.set_conditions_between(ip(leader), ip(follower), conditions);
     write_mib(&site, "a", 48).await;
     sleep(secs(20)).await;

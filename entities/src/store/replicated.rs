@@ -173,9 +173,10 @@ impl ReplicatedStore {
     }
 
     /// Copies the file of a running or stopped voter to a new file for [`SqliteStore`](super::SqliteStore). The copy gets its
-    /// name when it is complete and on the disk. The volume of the voter may be read-only, and its file may have lost commits.
+    /// name when it is complete and on the disk. The volume of the voter may be read-only.
     ///
     /// It has each write in the log of that voter, including unconfirmed ones. A voter that is behind lacks confirmed writes.
+    /// So can one that no longer starts because its file has lost commits, for which this function only logs a warning.
     /// Of the backups of a stopped quorum, the newest one has them all.
     ///
     /// To restore it, stop all nodes, delete the files of all present and former voters, and put the copy in the place of one

@@ -137,8 +137,8 @@ impl SqliteStore {
     /// To restore it, stop all hosts, and put the copy in the place of the store. **First remove all three
     /// [files](Self#files) of the store**, because SQLite would apply the old log to the copy.
     ///
-    /// The copy has a digest, which the first store that opens it verifies. That ends the protection, so inspect only
-    /// copies of a backup. A backup also deletes the partial files of killed ones in the directory of its target.
+    /// The copy has a digest, which the first store that opens it verifies. That ends the protection, and so does a
+    /// change of its schema, so inspect only copies of a backup. A backup also deletes the partial files of killed ones in the directory of its target.
     ///
     /// ```
     /// use distribute_entities::{SqliteStore, StoreError};
@@ -184,6 +184,7 @@ impl SqliteStore {
             return Err(no_store());
         }
         let failed = |error| open_error(&path, &error);
+        digest::reject_old_log(&path)?;
         let mut writer = connect_checked(&path, if_missing)?;
         // A reader first, because the write lock may be taken for long.
         for behavior in [TransactionBehavior::Deferred, TransactionBehavior::Immediate] {
@@ -209,6 +210,10 @@ impl SqliteStore {
         }
         let reader = connect(&path, IfMissing::Fail).map_err(failed)?;
         let lock = WriteLock::of(&path, rusqlite::version_number())?;
+        // A store that cannot write now still opens, and a file with a log is not verified again.
+        if let Err(error) = digest::remove(&path, &writer, lock.as_ref()) {
+            tracing::debug!(target: TARGET, path = %path.display(), %error, "cannot remove the digest of a backup");
+        }
         let files = Arc::new(opening::start_log(&path, &writer, &reader, lock.as_ref())?);
         if !opening::has_log(&writer).map_err(failed)? {
             tracing::warn!(target: TARGET, path = %path.display(), "no write-ahead log; loads and saves block each other");

@@ -5,14 +5,14 @@ use std::time::{Duration, SystemTime};
 
 use rusqlite::Connection;
 
-use super::connections::{Reading, connect, connect_read_only, connect_without_checkpoint};
-use super::format::Applied;
+use super::connections::{connect, connect_read_only, connect_without_checkpoint};
+use super::format::{Applied, Identity};
 use super::{operation, receipt, schema};
 use crate::TARGET;
 use crate::error::StoreError;
 use crate::store::sqlite::backup::{self, copy_database};
 use crate::store::sqlite::files::beside;
-use crate::store::sqlite::opening::{Format, IfMissing, format};
+use crate::store::sqlite::opening::{Format, IfMissing, Reading, format};
 use crate::store::sqlite::store_error;
 
 /// The newest entry of the log that a [backup](super::ReplicatedStore::backup) contains.
@@ -32,6 +32,11 @@ pub struct BackupInfo {
 /// Blocks.
 pub(super) fn backup(path: &Path, target: &Path) -> Result<BackupInfo, StoreError> {
     let source = connect_to_source(path)?;
+    if let Some(Identity { voter, .. }) = schema::get(&source).map_err(|error| store_error(path, &error))?
+        && let Err(error) = receipt::check(path, &source, voter)
+    {
+        tracing::warn!(target: TARGET, %error, "backup may lack confirmed writes");
+    }
     let convert = |copy: &Path| {
         // A copy would no longer show that a damaged page hides rows.
         schema::verify(&source).map_err(|error| store_error(path, &error))?;

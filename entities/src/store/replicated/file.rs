@@ -31,6 +31,7 @@ impl VoterFile {
     pub(super) fn open(path: PathBuf, node: NodeName) -> Result<(Self, Content), StoreError> {
         reject_directory(&path)?;
         let file = Self { _lock: lock(&path)?, path, node };
+        digest::reject_old_log(&file.path)?;
         if let Some(reason) = separation(&file.path) {
             return Err(StoreError::InvalidLocation(reason));
         }

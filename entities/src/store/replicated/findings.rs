@@ -174,8 +174,9 @@ fn of_member(store: StoreId, id: VoterId, name: &NodeName, statuses: &Statuses, 
     }
     if statuses.voters(store).any(|voter| voter.reverted.contains(&id)) {
         return Some(format!(
-            "{name} has returned with an older file, such as from a disk image, so confirmed writes may be lost; stop it, \
-             delete its files, and start it again"
+            "{name} has returned with an older file, such as from a disk image, so confirmed writes may be lost; first \
+             back up each voter, because one that stays behind may have their only copy; then stop {name}, delete its files, \
+             and start it again"
         ));
     }
     match &status.voter {

@@ -33,8 +33,9 @@ use crate::{LONGEST, TARGET, lock};
 /// Bytes of the entries in the first request to a member, and the least that a later one gets.
 const MIN_BATCH_SIZE: usize = 64 << 10;
 
-/// Time that the entries of one request should take. Each election discards the request that is under way.
-const BATCH_TIME: Duration = Duration::from_secs(1);
+/// Time that the entries of one request should take. Each election discards the request that is under way. It is well above the
+/// sync of a slow disk, for which small requests would only be slower.
+const BATCH_TIME: Duration = Duration::from_secs(3);
 
 /// Bytes of a snapshot in one message.
 const CHUNK_SIZE: u64 = 256 << 10;
@@ -195,8 +196,8 @@ impl Client {
     /// Returns the vote of the member when the log of this voter can continue its state, or when that vote is higher. The state
     /// may also come from a former leader.
     ///
-    /// openraft then assumes that the member has the snapshot that it has asked for. If it has an older one, the next request corrects
-    /// that. No entry is confirmed wrongly, because those of a snapshot are committed.
+    /// openraft then assumes that the member has the snapshot that it has asked for. If it has an older one, the next
+    /// request corrects that. No entry is confirmed wrongly, because those of a snapshot are committed.
     async fn provide_state(&self, vote: VoteOf<Types>) -> Result<VoteOf<Types>, Failure> {
         let Network { transfers, log, .. } = &self.network;
         let id = self.recipient.voter;
@@ -338,8 +339,8 @@ mod tests {
     fn batch_follows_the_rate_of_the_member() {
         let next = |present, sent, millis| next_batch_size(present, sent, Duration::from_millis(millis));
         assert_eq!(next(MIN_BATCH_SIZE, 60_000, 2), BATCH_SIZE);
-        assert_eq!(next(MIN_BATCH_SIZE, 60_000, 250), 240_000);
-        assert_eq!(next(BATCH_SIZE, 4_000_000, 16_000), 250_000);
-        assert_eq!([next(BATCH_SIZE, 100, 999), next(BATCH_SIZE, 100, 1001)], [BATCH_SIZE, MIN_BATCH_SIZE]);
+        assert_eq!(next(MIN_BATCH_SIZE, 60_000, 750), 240_000);
+        assert_eq!(next(BATCH_SIZE, 4_000_000, 48_000), 250_000);
+        assert_eq!([next(BATCH_SIZE, 100, 2999), next(BATCH_SIZE, 100, 3001)], [BATCH_SIZE, MIN_BATCH_SIZE]);
     }
 }

@@ -9,13 +9,13 @@ use std::path::{Path, PathBuf};
 
 use rusqlite::Connection;
 
-use super::connections::{Reading, connect_read_only};
+use super::connections::connect_read_only;
 use super::format::{Commits, VoterId};
 use super::schema;
 use crate::TARGET;
 use crate::error::StoreError;
 use crate::store::sqlite::files::beside;
-use crate::store::sqlite::opening::open_error;
+use crate::store::sqlite::opening::{Reading, open_error};
 
 /// The id, the count, and the CRC-32 of both, in little-endian order.
 type Encoded = [u8; 20];
@@ -79,7 +79,7 @@ pub(super) fn present(path: &Path, connection: &Connection) -> Result<Commits, S
     Ok(schema::get(connection).map_err(|error| open_error(path, &error))?.unwrap_or_default())
 }
 
-/// Fails if the file of a voter that does not run has fewer commits than it has had on the disk.
+/// Fails if the file of a voter has fewer commits than it has had on the disk.
 pub(super) fn check(path: &Path, connection: &Connection, voter: VoterId) -> Result<(), StoreError> {
     let Commits(synced) = Receipt::new(path, voter).read().max(checkpointed(path)).unwrap_or_default();
     let Commits(present) = present(path, connection)?;
@@ -87,8 +87,8 @@ pub(super) fn check(path: &Path, connection: &Connection, voter: VoterId) -> Res
         return Ok(());
     }
     Err(StoreError::InvalidContent(format!(
-        "{} has lost its last {} commits, so it must not vote: it is an older copy, or {} is damaged or missing; if a \
-         quorum of the other voters has its files, delete those of this one, or else restore the newest backup of all voters",
+        "{} has lost its last {} commits, so it must not vote: it is an older copy, or {} is damaged or missing; if most \
+         voters are intact, empty its directory and start it again; otherwise back up each voter, and restore the newest backup",
         path.display(),
         synced - present,
         beside(path, "-wal").display()

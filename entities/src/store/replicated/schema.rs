@@ -9,7 +9,7 @@ use rusqlite::{Connection, Error, OptionalExtension, Result, params, params_from
 
 use super::format::{Applied, Commits, Entry, Identity, Position, Vote};
 use super::witness::Witness;
-use crate::store::sqlite::digest::verify_pages;
+use crate::store::sqlite::digest::{self, verify_pages};
 use crate::store::sqlite::tables::{records, timers};
 use crate::store::sqlite::{FORMAT_TABLE, column, damaged};
 
@@ -139,6 +139,7 @@ pub(super) fn create(connection: &Connection) -> Result<()> {
 /// Converts the tables of a `SqliteStore`, which rejects the result.
 pub(super) fn from_plain(connection: &Connection) -> Result<()> {
     drop_views_and_triggers(connection)?;
+    connection.execute_batch(&format!("DROP TABLE IF EXISTS {}", digest::TABLE))?;
     connection.execute_batch(timers::TABLE)?;
     connection.execute_batch(records::TABLE)?;
     connection.execute_batch("DROP TABLE distribute_entities_format; DROP INDEX distribute_entities_timers_by_time")?;

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
 use distribute::Bytes;
 use distribute::message::Envelope;
@@ -15,7 +15,6 @@ use openraft::raft::{AppendEntriesRequest, AppendError, TransferLeaderRequest, V
 use openraft::{Raft, RaftMetrics, ReadPolicy};
 use rusqlite::Connection;
 use tokio::io::AsyncWriteExt;
-use tokio::time::timeout;
 
 use super::contacts::Contacts;
 use super::disk::Disk;
@@ -37,9 +36,6 @@ use crate::error::{StoreError, explain};
 use crate::store::sqlite::files::file_error;
 use crate::store::sqlite::room::Purpose;
 
-/// Time limit for each chunk of a snapshot. A sender that hangs must not keep the next one waiting.
-const CHUNK_TIMEOUT: Duration = Duration::from_secs(120);
-
 pub(super) struct Voter {
     pub(super) id: VoterId,
     pub(super) store: StoreId,
@@ -50,8 +46,6 @@ pub(super) struct Voter {
     pub(super) contacts: Arc<Contacts>,
     pub(super) transfers: Arc<Transfers>,
     pub(super) witness: Mutex<Witness>,
-    /// The disk has space for only one snapshot, but a former leader and the present one may both send theirs.
-    snapshot_turn: tokio::sync::Mutex<()>,
     /// Bounds the uncommitted entries.
     window: Window,
 }
@@ -102,7 +96,6 @@ impl Voter {
                 contacts,
                 transfers,
                 witness,
-                snapshot_turn: tokio::sync::Mutex::default(),
                 window: Window::new(),
             })
         };
@@ -251,11 +244,15 @@ impl Voter {
     }
 
     pub(super) async fn on_snapshot(&self, vote: Vote, mut chunks: RequestStream<Bytes>) -> Result<Vote, Rejection> {
-        let _turn = self.snapshot_turn.lock().await;
+        let purged = self.log.purged();
         let (file, path) = snapshot::temporary(self.disk.path()).await?.into_parts();
         let mut file = tokio::fs::File::from_std(file);
         let failed = |error| file_error(&path, &error);
-        while let Some(chunk) = timeout(CHUNK_TIMEOUT, chunks.next()).await.map_err(unavailable)? {
+        while let Some(chunk) = chunks.next().await {
+            // A former leader and the present one may both send theirs.
+            if self.log.purged() != purged {
+                return Err(StoreError::Unavailable("another snapshot has arrived first".to_owned()).into());
+            }
             file.write_all(&chunk.map_err(unavailable)?).await.map_err(failed)?;
         }
         file.flush().await.map_err(failed)?;

@@ -26,7 +26,10 @@ pub(crate) fn write<T>(
     // SQLite would apply a remaining log to the copy.
     for path in ["", "-wal", "-journal"].map(|suffix| with_suffix(target, suffix)) {
         if path.symlink_metadata().is_ok() {
-            return Err(StoreError::InvalidLocation(format!("{} already exists", path.display())));
+            return Err(StoreError::InvalidLocation(format!(
+                "{} already exists; give the backup a new name",
+                path.display()
+            )));
         }
     }
     let directory = target.parent().unwrap_or(target);

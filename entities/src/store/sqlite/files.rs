@@ -80,7 +80,9 @@ pub(crate) fn separation(path: &Path) -> Option<String> {
             "{log} is left without its database; put {path} back, or delete all files that start with its name"
         ))
     } else if is_log_missing {
-        Some(format!("{log} was removed after a crash; put it back, or delete {index} to do without its changes"))
+        Some(format!(
+            "{log} was removed after a crash; if {path} is a backup, delete {index}, and otherwise put the log back"
+        ))
     } else {
         None
     }

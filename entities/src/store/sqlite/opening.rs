@@ -5,6 +5,7 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use rusqlite::config::DbConfig;
 use rusqlite::{Connection, ErrorCode, OpenFlags, ffi};
 
 use super::files::{self, Files, beside};
@@ -70,6 +71,28 @@ pub(crate) fn connect(path: &Path, if_missing: IfMissing) -> rusqlite::Result<Co
         attempts < LOCK_ATTEMPTS
     }))?;
     connection.execute_batch("PRAGMA synchronous = FULL; PRAGMA fullfsync = ON")?;
+    Ok(connection)
+}
+
+#[derive(Clone, Copy)]
+pub(crate) enum Reading {
+    WithLog,
+    WithoutLog,
+}
+
+/// Returns a connection that creates no file, and takes no lock. Its results are only valid while nothing writes.
+pub(crate) fn connect_read_only(path: &Path, reading: Reading) -> rusqlite::Result<Connection> {
+    let encoded: String = path.as_os_str().as_encoded_bytes().iter().map(|byte| format!("%{byte:02x}")).collect();
+    let options = match reading {
+        Reading::WithLog if cfg!(windows) => "vfs=win32-none",
+        Reading::WithLog => "vfs=unix-none",
+        Reading::WithoutLog => "immutable=1",
+    };
+    let flags = OpenFlags::SQLITE_OPEN_READ_ONLY | OpenFlags::SQLITE_OPEN_URI | OpenFlags::SQLITE_OPEN_NO_MUTEX;
+    let connection = Connection::open_with_flags(format!("file:{encoded}?{options}"), flags)?;
+    connection.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true)?;
+    // In this mode, the index of the log is in memory.
+    connection.execute_batch("PRAGMA locking_mode = EXCLUSIVE")?;
     Ok(connection)
 }
 
