@@ -152,6 +152,7 @@ async fn backup_needs_a_voter_with_state_and_a_new_target() {
     assert!(!target.exists() && !site.path(3).exists());
 
     ReplicatedStore::backup(site.path(1), &target).await.unwrap();
+    assert!(!site.file(1, "-wal").exists());
     assert!(ReplicatedStore::backup(site.path(1), &target).await.unwrap_err().to_string().contains("already exists"));
     assert_eq!(get(&SqliteStore::open_existing(&target).await.unwrap(), "a").await.unwrap(), "first");
 }

@@ -3,9 +3,12 @@
 //! | part | modules |
 //! |---|---|
 //! | values | `format` for files, `protocol` for calls, `operation` for both, and `raft` for openraft |
-//! | a file | `file` checks and creates it, `connections` opens it, `schema` has its tables, `checksum`, `verifier` and `receipt` find damage, and `disk` runs its transactions |
-//! | a voter | `voter` joins `log`, `state`, `snapshot` and `network`, which has `contacts` and `transfers`; `upkeep` is its periodic work |
-//! | a node with a file | `server` has its methods, and `driver` its task, which follows the `rules`, and reports the `findings` of `witness` and `rivals` too |
+//! | a file | `file` checks and creates it, `connections` opens it, `schema` has its tables, and `disk` runs its transactions |
+//! | its damage | `checksum` and `verifier` find wrong rows, and `receipt` lost commits |
+//! | a voter | `voter` joins `log`, `state`, `snapshot` and `network`; `upkeep` is its periodic work |
+//! | its network | `contacts` has the responses of the members, and `transfers` the snapshots that are under way |
+//! | a node with a file | `server` has its methods, and `driver` its task, which follows the `rules` |
+//! | the health | `findings` has its texts; `witness` notices an old disk image, and `rivals` a second store |
 //! | a handle | `client` calls the leader that `survey` has found |
 
 mod backup;
@@ -90,13 +93,15 @@ use crate::key::Key;
 /// is missing, behind or full, usually after a few seconds. A node without a file reports only why it reaches no leader.
 ///
 /// # The list
-/// A cluster has one such store, and the health reports a second one. Its *list* has the names of 1, 3 or 5 nodes. A node outside its list creates no file.
+/// A cluster has one such store, and the health reports a second one. Its *list* has the names of 1, 3 or 5 nodes.
+/// A node outside its list creates no file.
 ///
 /// - **Creation.** A store is created when all listed nodes run with the same list, none has a store, and no other node
 ///   uses one. If one of them has the file of a [`SqliteStore`](super::SqliteStore), the store gets its content,
 ///   but not its views and triggers.
 /// - **Change.** The leader adopts its own list when a quorum of the present voters and one of the listed nodes run with it,
-///   and each added node and a quorum of the list have caught up. Until then, a voter remains one even if it is missing from its own list.
+///   and each added node and a quorum of the list have caught up. Until then, a voter remains one even if it is
+///   missing from its own list.
 /// - **Replacement.** A voter that starts without its file receives a copy, and then votes again.
 ///
 /// If the voters have lost their files, `open` cannot tell that from the first start. So use

@@ -115,7 +115,8 @@ impl SqliteStore {
     /// Opens a store. Creates the file if it does not exist, but not its directory.
     ///
     /// # Errors
-    /// [`StoreError`] if the file cannot be opened, has other content, is a damaged backup, or has a newer format. It is unchanged then.
+    /// [`StoreError`] if the file cannot be opened, has other content, is a damaged backup, or has a newer format.
+    /// It is unchanged then.
     pub async fn open(path: impl AsRef<Path>) -> Result<Self, StoreError> {
         let path = absolute(path)?;
         Self::open_boxed(path, IfMissing::Create).await
@@ -138,7 +139,8 @@ impl SqliteStore {
     /// [files](Self#files) of the store**, because SQLite would apply the old log to the copy.
     ///
     /// The copy has a digest, which the first store that opens it verifies. That ends the protection, and so does a
-    /// change of its schema, so inspect only copies of a backup. A backup also deletes the partial files of killed ones in the directory of its target.
+    /// change of its schema, so inspect only copies of a backup. A backup also deletes the partial files of killed
+    /// ones in the directory of its target.
     ///
     /// ```
     /// use distribute_entities::{SqliteStore, StoreError};

@@ -53,7 +53,9 @@ fn connect_to_source(path: &Path) -> Result<Connection, StoreError> {
     // It is read first, because a running voter raises it.
     let checkpointed = receipt::checkpointed(path).unwrap_or_default();
     let lacks = |suffix| path.is_file() && !beside(path, suffix).exists();
-    let source = match connect_without_checkpoint(path, IfMissing::Fail) {
+    // A log that this connection creates must go with it, because the voter may run as another user.
+    let connect = if lacks("-wal") { connect } else { connect_without_checkpoint };
+    let source = match connect(path, IfMissing::Fail) {
         Ok(source) => source,
         Err(error @ StoreError::InvalidContent(_)) => return Err(error),
         // On a read-only or full volume, SQLite cannot create the log or its index. A running voter would have both.

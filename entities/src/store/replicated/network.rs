@@ -197,7 +197,7 @@ impl Client {
     /// may also come from a former leader.
     ///
     /// openraft then assumes that the member has the snapshot that it has asked for. If it has an older one, the next
-    /// request corrects that. No entry is confirmed wrongly, because those of a snapshot are committed.
+    /// request corrects that. No entry is confirmed wrongly, because the entries of a snapshot are committed.
     async fn provide_state(&self, vote: VoteOf<Types>) -> Result<VoteOf<Types>, Failure> {
         let Network { transfers, log, .. } = &self.network;
         let id = self.recipient.voter;
