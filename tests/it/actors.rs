@@ -569,7 +569,7 @@ async fn panic_in_any_actor_callback_is_contained() {
     }
     impl Drop for PanicsIn {
         fn drop(&mut self) {
-            assert_ne!(self.callback, "drop");
+            assert_ne!(self.callback, "drop", "deliberate panic");
         }
     }
     impl Actor for PanicsIn {
@@ -614,10 +614,14 @@ async fn panic_in_any_actor_callback_is_contained() {
         assert!(matches!(exit, Exit::Panicked(_)), "{exit:?}");
         assert_eq!((actor.restarts(), actor.panics()), (0, 1));
     }
-    let actor = a.spawn(PanicsIn { callback: "handle" }).restart(policy, || panic!("factory failed")).await.unwrap();
+    let actor = a
+        .spawn(PanicsIn { callback: "handle" })
+        .restart(policy, || panic!("deliberate panic of a factory"))
+        .await
+        .unwrap();
     actor.address().send(1).await.unwrap();
     let exit = within(secs(60), actor.wait()).await;
-    assert_eq!(exit, Exit::TooManyRestarts("panicked: factory failed".into()));
+    assert_eq!(exit, Exit::TooManyRestarts("panicked: deliberate panic of a factory".into()));
     let actor = a.spawn(PanicsIn { callback: "drop" }).await.unwrap();
     actor.address().send(1).await.unwrap();
     assert_eq!(within(secs(60), actor.wait()).await, Exit::Stopped);
