@@ -9,7 +9,7 @@ use kit::{ip, millis, secs};
 use tokio::time::sleep;
 
 use crate::load::Load;
-use crate::site::{CLIENT, KIND, Mode, Site, VOTERS, get, put};
+use crate::site::{CLIENT, KIND, Mode, Site, VOTERS, claim_shards, get, put, save};
 
 const ALL: [u8; 4] = [1, 2, 3, CLIENT];
 
@@ -267,9 +267,15 @@ async fn shorter_list_waits_for_a_working_majority() {
             let mut site = Site::empty().await;
             site.start_all(old, old, Mode::Open).await;
             put(&site.store(1), "a", "first").await;
+            claim_shards(&site.store(1)).await;
+            save(&site.store(1), "state", 1, 1 << 20).await.unwrap();
             let kept: Vec<_> = old.iter().copied().filter(|host| !lost.contains(host)).collect();
             site.stop(old).await;
-            lost.iter().for_each(|host| site.wipe(*host));
+            for &host in lost {
+                site.wipe(host);
+                // Its snapshot takes 10 s, during which the list is agreed.
+                site.set_rate(host, 100_000);
+            }
             for &host in if has_new_disks { old } else { &kept } {
                 site.start(host, new, Mode::OpenExisting).await;
             }
