@@ -124,15 +124,8 @@ async fn voter_from_an_old_disk_image_catches_up_and_is_reported_until_its_disk_
     for (is_leader, all_restart) in [(false, false), (true, false), (false, true)] {
         println!("is_leader: {is_leader}, all_restart: {all_restart}");
         let mut site = Site::new().await;
-        let host = site.follower().await;
-        site.stop(&[host]).await;
+        let host = if is_leader { site.leader().await.1 } else { site.follower().await };
         let image = site.image(host);
-        site.start_all(&[host], &VOTERS, Mode::OpenExisting).await;
-        while is_leader && site.leader().await.1 != host {
-            let (_, leader) = site.leader().await;
-            site.crash(&[leader]).await;
-            site.start_all(&[leader], &VOTERS, Mode::OpenExisting).await;
-        }
         put(&site.store(CLIENT), "a", "later").await;
         site.settle().await;
 

@@ -46,6 +46,10 @@ fn elect(site: &mut Site, voter: usize) {
             site.kill(&[leader]);
             site.write();
             site.start(&[leader], build);
+            // A voter can draw a long election timeout, and keep it until it restarts.
+            let build = site.process(voter).build;
+            site.stop(&[voter]);
+            site.start(&[voter], build);
         }
         leader == voter
     });
