@@ -18,7 +18,7 @@ fn snapshot_files(site: &Site, host: u8) -> usize {
     site.directory(host).join("store.db-snapshots").read_dir().map_or(0, Iterator::count)
 }
 
-fn has_snapshot_file(site: &Site, host: u8) -> bool {
+pub(crate) fn has_snapshot_file(site: &Site, host: u8) -> bool {
     snapshot_files(site, host) > 0
 }
 

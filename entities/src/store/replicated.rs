@@ -6,11 +6,13 @@
 //! | a file | `file` checks and creates it, `connections` opens it, `schema` has its tables, and `disk` runs its transactions |
 //! | its damage | `checksum` and `verifier` find wrong rows, and `receipt` lost commits |
 //! | a voter | `voter` joins `log`, `state`, `snapshot` and `network`; `upkeep` is its periodic work |
-//! | its network | `contacts` has the responses of the members, and `transfers` the snapshots that are under way |
+//! | its network | `contacts` has the responses of the members, and `transfers` the snapshots that it sends |
+//! | large values | `arrivals` has those that it has received in part, and `installation` completes a snapshot |
 //! | a node with a file | `server` has its methods, and `driver` its task, which follows the `rules` |
 //! | the health | `findings` has its texts; `witness` notices an old disk image, and `rivals` a second store |
 //! | a handle | `client` calls the leader that `survey` has found |
 
+mod arrivals;
 mod backup;
 mod checksum;
 mod client;
@@ -21,6 +23,7 @@ mod driver;
 mod file;
 mod findings;
 mod format;
+mod installation;
 mod log;
 mod network;
 mod operation;

@@ -18,9 +18,9 @@ use super::rules::{Content, Obstacle, check_creation};
 use super::server::Server;
 use super::survey::{MIN_INTERVAL, Statuses};
 use super::voter::Voter;
-use crate::TARGET;
 use crate::error::StoreError;
 use crate::store::sqlite::stopped;
+use crate::{TARGET, lock};
 
 /// Time between two rounds.
 const INTERVAL: Duration = Duration::from_millis(200);
@@ -208,6 +208,7 @@ impl Driver {
     async fn maintain(&self, voter: &Voter, statuses: &Statuses) -> bool {
         voter.disk.check();
         voter.witness_others(statuses);
+        lock(&voter.arrivals).expire(Instant::now());
         voter.purge_log().await;
         if !voter.raft.is_leader() {
             return false;

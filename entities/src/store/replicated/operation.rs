@@ -21,7 +21,7 @@ use crate::store::{
 pub(super) const MAX_WRITE_SIZE: usize = (16 << 20) - (64 << 10);
 
 /// Maximum size of an encoded [`Update`], in bytes. A larger entry would fit into no message, and block the log.
-const MAX_UPDATE_SIZE: usize = MAX_WRITE_SIZE + (32 << 10);
+pub(super) const MAX_UPDATE_SIZE: usize = MAX_WRITE_SIZE + (32 << 10);
 
 pub(super) fn check_size(encoded: &Bytes) -> Result<(), StoreError> {
     match encoded.len() {

@@ -21,9 +21,16 @@ pub(super) const STATUS: Method<(), Status> = Method::new("distribute.store.stat
 pub(super) const EXECUTE: Method<Request, Result<Response, Rejection>> = Method::new("distribute.store.execute");
 pub(super) const RAFT: Method<RaftRequest, Result<RaftResponse, Rejection>> = Method::new("distribute.store.raft");
 
+/// Sends a part of a large entry. Voters of 0.1.5 lack this method.
+pub(super) const PART: Method<PartRequest, Result<PartResponse, Rejection>> = Method::new("distribute.store.part");
+
 /// Streams the bytes of a snapshot. The response has the vote of the receiver. If that is higher, it may not have installed them.
 pub(super) const SNAPSHOT: Method<SnapshotRequest, Result<Vote, Rejection>, RequestStream<Bytes>> =
     Method::new("distribute.store.snapshot");
+
+/// Returns the offset at which an interrupted snapshot can continue. Voters of 0.1.5 lack this method.
+pub(super) const SNAPSHOT_OFFSET: Method<SnapshotRequest, Option<u64>> =
+    Method::new("distribute.store.snapshot-offset");
 
 /// The state of a node with a file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Message)]
@@ -157,11 +164,47 @@ pub(super) enum RaftResult {
     Transferred,
 }
 
+/// A [`RaftCall::Append`] with a part of one entry.
 #[derive(Debug, Serialize, Deserialize, Message)]
+#[message(tag = "distribute.store.part-request")]
+pub(super) struct PartRequest {
+    pub(super) recipient: Recipient,
+    pub(super) vote: Vote,
+    pub(super) previous: Option<Position>,
+    pub(super) committed: Option<Position>,
+    pub(super) part: Part,
+}
+
+/// Some bytes of an entry with an update.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Part {
+    pub(super) position: Position,
+    pub(super) time: u64,
+    /// Size of the whole update.
+    pub(super) size: u64,
+    pub(super) offset: u64,
+    pub(super) bytes: Bytes,
+}
+
+#[derive(Debug, Serialize, Deserialize, Message)]
+#[message(tag = "distribute.store.part-response")]
+pub(super) enum PartResponse {
+    /// The recipient has this number of bytes.
+    Incomplete(u64),
+    Complete(RaftResponse),
+}
+
+#[derive(Clone, Copy, Debug, Serialize, Deserialize, Message)]
 #[message(tag = "distribute.store.snapshot-request")]
 pub(super) struct SnapshotRequest {
     pub(super) recipient: Recipient,
     pub(super) vote: Vote,
+    /// A random number for the sender's copy of the state. Voters of 0.1.5 neither send nor read the following fields.
+    #[serde(default)]
+    pub(super) id: Option<u64>,
+    /// Position of the stream's first byte in that copy. It is zero, or the result of [`SNAPSHOT_OFFSET`].
+    #[serde(default)]
+    pub(super) offset: u64,
 }
 
 #[cfg(test)]
@@ -173,8 +216,8 @@ mod tests {
 
     #[test]
     fn messages_stay_compatible() {
-        let shapes =
-            Shapes::new().strict().method(STATUS).method(EXECUTE).method(RAFT).method(SNAPSHOT).message::<Update>();
+        let shapes = Shapes::new().strict().method(STATUS).method(EXECUTE).message::<Update>();
+        let shapes = shapes.method(RAFT).method(PART).method(SNAPSHOT).method(SNAPSHOT_OFFSET);
         shapes.check(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/replicated-shapes.txt")).unwrap();
     }
 }

@@ -12,7 +12,9 @@ use tokio::sync::Notify;
 use super::client::Client;
 use super::disk::STALL_TIME;
 use super::format::{Members, StoreId, Vote};
-use super::protocol::{EXECUTE, Leader, RAFT, Recipient, Rejection, SNAPSHOT, STATUS, Status, VoterStatus};
+use super::protocol::{
+    EXECUTE, Leader, PART, RAFT, Recipient, Rejection, SNAPSHOT, SNAPSHOT_OFFSET, STATUS, Status, VoterStatus,
+};
 use super::rules::{Content, Report};
 use super::voter::Voter;
 use crate::error::StoreError;
@@ -70,9 +72,18 @@ impl Server {
         let server = self.clone();
         let snapshot = node.handle_client_stream(SNAPSHOT, move |request, chunks| {
             let voter = server.recipient(request.recipient);
-            async move { voter?.on_snapshot(request.vote, chunks).await }
+            async move { voter?.on_snapshot(request, chunks).await }
         })?;
-        let handles = vec![status, execute, raft, snapshot];
+        let server = self.clone();
+        let snapshot_offset = node.handle_inline(SNAPSHOT_OFFSET, move |request| {
+            server.recipient(request.recipient).ok()?.snapshot_offset(&request)
+        })?;
+        let server = self.clone();
+        let part = node.handle(PART, move |request| {
+            let voter = server.recipient(request.recipient);
+            async move { voter?.on_part(request).await }
+        })?;
+        let handles = vec![status, execute, raft, snapshot, snapshot_offset, part];
         handles.iter().for_each(serve_until_drained);
         Ok(handles)
     }

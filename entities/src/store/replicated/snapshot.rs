@@ -1,8 +1,10 @@
 //! Snapshots: files with the tables of a voter, but without its identity, vote and log.
 
 use std::fs;
+use std::io::{Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};
 
+use distribute::Bytes;
 use rusqlite::Connection;
 use tempfile::{NamedTempFile, TempPath};
 use tokio::task::spawn_blocking;
@@ -58,6 +60,17 @@ pub(super) async fn copy(voter: &Path) -> Result<(TempPath, Applied), StoreError
         Ok((target, applied))
     };
     spawn_blocking(copy).await.map_err(stopped)?
+}
+
+/// Writes a chunk of a received snapshot. The write of a cancelled call may end late, so each one has its own offset.
+pub(super) async fn write_at(path: PathBuf, offset: u64, chunk: Bytes) -> Result<(), StoreError> {
+    let write = move || {
+        let failed = |error| file_error(&path, &error);
+        let mut file = fs::OpenOptions::new().write(true).open(&path).map_err(failed)?;
+        file.seek(SeekFrom::Start(offset)).map_err(failed)?;
+        file.write_all(&chunk).map_err(failed)
+    };
+    spawn_blocking(write).await.map_err(stopped)?
 }
 
 /// Checks a received snapshot, and returns its entries.

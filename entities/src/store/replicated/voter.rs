@@ -8,32 +8,32 @@ use std::time::SystemTime;
 use distribute::Bytes;
 use distribute::message::Envelope;
 use distribute::node::WeakNode;
-use distribute::rpc::RequestStream;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{ClientWriteError, RaftError};
 use openraft::raft::{AppendEntriesRequest, AppendError, TransferLeaderRequest, VoteRequest};
 use openraft::{Raft, RaftMetrics, ReadPolicy};
 use rusqlite::Connection;
-use tokio::io::AsyncWriteExt;
+use tokio::time::Instant;
 
+use super::arrivals::{Arrivals, Assembly};
 use super::contacts::Contacts;
 use super::disk::Disk;
 use super::format::{Command, Entry, Members, Position, StoreId, Vote, VoterId};
 use super::log::Log;
 use super::network::Network;
 use super::operation::{Output, Update, check_size};
-use super::protocol::{Operation, RaftCall, RaftResponse, RaftResult, Rejection, Response, Summary};
+use super::protocol::{
+    Operation, PartRequest, PartResponse, RaftCall, RaftResponse, RaftResult, Rejection, Response, Summary,
+};
 use super::raft::{self, Invalid, Types, log_id, position};
 use super::schema;
-use super::snapshot::{self, SnapshotFile};
 use super::space::{MIN_FREE_SIZE, Space};
-use super::state::{self, State};
+use super::state::State;
 use super::transfers::Transfers;
 use super::window::Window;
 use super::witness::Witness;
-use crate::TARGET;
 use crate::error::{StoreError, explain};
-use crate::store::sqlite::files::file_error;
+use crate::lock;
 use crate::store::sqlite::room::Purpose;
 
 pub(super) struct Voter {
@@ -45,12 +45,13 @@ pub(super) struct Voter {
     pub(super) state: State,
     pub(super) contacts: Arc<Contacts>,
     pub(super) transfers: Arc<Transfers>,
+    pub(super) arrivals: Mutex<Arrivals>,
     pub(super) witness: Mutex<Witness>,
     /// Bounds the uncommitted entries.
     window: Window,
 }
 
-fn unavailable(error: impl std::error::Error) -> StoreError {
+pub(super) fn unavailable(error: impl std::error::Error) -> StoreError {
     StoreError::Unavailable(explain(&error))
 }
 
@@ -95,6 +96,7 @@ impl Voter {
                 state,
                 contacts,
                 transfers,
+                arrivals: Mutex::default(),
                 witness,
                 window: Window::new(),
             })
@@ -109,6 +111,7 @@ impl Voter {
     pub(super) async fn stop(&self) {
         let _ = self.raft.shutdown().await;
         self.transfers.keep(|_| false);
+        lock(&self.arrivals).clear();
         self.disk.close().await;
     }
 
@@ -243,30 +246,20 @@ impl Voter {
         })
     }
 
-    pub(super) async fn on_snapshot(&self, vote: Vote, mut chunks: RequestStream<Bytes>) -> Result<Vote, Rejection> {
-        let purged = self.log.purged();
-        let (file, path) = snapshot::temporary(self.disk.path()).await?.into_parts();
-        let mut file = tokio::fs::File::from_std(file);
-        let failed = |error| file_error(&path, &error);
-        while let Some(chunk) = chunks.next().await {
-            // A former leader and the present one may both send theirs.
-            if self.log.purged() != purged {
-                return Err(StoreError::Unavailable("another snapshot has arrived first".to_owned()).into());
-            }
-            file.write_all(&chunk.map_err(unavailable)?).await.map_err(failed)?;
+    pub(super) async fn on_part(&self, request: PartRequest) -> Result<PartResponse, Rejection> {
+        let PartRequest { vote, previous, committed, part, .. } = request;
+        // openraft lets a former leader finish its request. Its last part would complete the entry only to have it rejected.
+        let own = Vote::of(&self.raft.metrics().borrow_watched().vote);
+        if own.term > vote.term {
+            let response = RaftResponse { result: RaftResult::HigherVote(own), space: self.disk.space() };
+            return Ok(PartResponse::Complete(response));
         }
-        file.flush().await.map_err(failed)?;
-        drop(file);
-        let applied = snapshot::verify(&path).await?;
-        let Some(last) = applied.last.filter(|last| last.term <= vote.term) else { return Err(Invalid.into()) };
-        let snapshot = openraft::Snapshot { meta: state::meta(&applied)?, snapshot: SnapshotFile::Temporary(path) };
-        tracing::info!(target: TARGET, index = last.index, "installing a snapshot");
-        // The sender may have lost an election meanwhile. The log of each later leader has these committed entries too.
-        let own = Vote::of(&self.metrics().vote);
-        let follows_later_leader = own.term > vote.term && own.is_committed && own.candidate != self.id;
-        let vote = if follows_later_leader { own } else { vote };
-        let response = self.raft.install_full_snapshot(vote.to_raft()?, snapshot).await.map_err(unavailable)?;
-        Ok(Vote::of(&response.vote))
+        let assembly = lock(&self.arrivals).add_part(part, Instant::now())?;
+        let entries = match assembly {
+            Assembly::Incomplete(received) => return Ok(PartResponse::Incomplete(received)),
+            Assembly::Complete(entry) => vec![entry],
+        };
+        self.on_raft_call(vote, RaftCall::Append { previous, entries, committed }).await.map(PartResponse::Complete)
     }
 }
 
