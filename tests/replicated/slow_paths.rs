@@ -132,7 +132,7 @@ async fn snapshot_ends_although_another_voter_keeps_pausing() {
 
 #[tokio::test(start_paused = true)]
 async fn snapshot_ends_although_the_leader_keeps_changing() {
-    let mut site = site_with_slow_replacement().await;
+    let site = site_with_slow_replacement().await;
     let (log, _capture) = Log::capture(tracing::Level::INFO);
     let (first_term, _) = site.leader().await;
     let began = Instant::now();
@@ -149,7 +149,7 @@ async fn snapshot_ends_although_the_leader_keeps_changing() {
 
 #[tokio::test(start_paused = true)]
 async fn slow_snapshot_of_a_former_leader_delays_no_other() {
-    let mut site = site_with_slow_replacement().await;
+    let site = site_with_slow_replacement().await;
     sleep(secs(2)).await;
     let (_, leader) = site.leader().await;
     for host in VOTERS.into_iter().filter(|host| *host != leader) {

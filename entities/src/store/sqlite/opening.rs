@@ -76,6 +76,7 @@ pub(crate) fn connect(path: &Path, if_missing: IfMissing) -> rusqlite::Result<Co
 
 #[derive(Clone, Copy)]
 pub(crate) enum Reading {
+    #[cfg_attr(not(feature = "replicated"), expect(dead_code, reason = "only the files of voters are read with it"))]
     WithLog,
     WithoutLog,
 }
