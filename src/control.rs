@@ -54,7 +54,7 @@ use crate::session::{Session, SessionConnection};
 use crate::shared::ResourceCount;
 use crate::shared::Shared;
 use crate::shared::commands::{Command, ConnectionCommand, EstablishedConnection};
-use crate::shared::lifecycle::Phase;
+use crate::shared::lifecycle::{Failure, Phase};
 use crate::shared::node_queue::IncomingPacket;
 use crate::util::clock::{now, sleep_until};
 use crate::util::sync::lock;
@@ -303,6 +303,9 @@ impl NodeTask {
 impl Drop for NodeTask {
     fn drop(&mut self) {
         let shared = &self.shared;
+        if !shared.is_closing() {
+            shared.lifecycle.fail(Failure::Aborted);
+        }
         shared.lifecycle.enter(Phase::Closing, now());
         if let Some(endpoint) = lock(&shared.endpoint).take() {
             endpoint.abort();

@@ -22,8 +22,10 @@ mod other;
 mod parse;
 mod registry;
 mod send;
+mod settings;
 mod shapes;
 mod start;
+mod stop;
 
 pub use self::call::{CallError, RequestStreamError};
 pub use self::codec::CodecError;
@@ -40,5 +42,7 @@ pub use self::other::OtherError;
 pub use self::parse::ParseError;
 pub use self::registry::RegistryError;
 pub use self::send::{SendError, TryRecvError, TrySendError};
+pub use self::settings::SettingsError;
 pub use self::shapes::ShapesError;
 pub use self::start::StartError;
+pub use self::stop::StopError;

@@ -23,11 +23,12 @@ use std::path::Path;
 
 pub use self::allowed::{AllowList, KeyFingerprint, MAX_ALLOW_LIST_LEN};
 pub use self::cookie::{Cookie, MAX_COOKIE_LEN, MIN_PASSPHRASE_LEN};
+pub(crate) use self::cookie::{access_of_others, contains_generated, decode_text};
 #[cfg(feature = "guests")]
 pub(crate) use self::keys::guest_seed;
 pub(crate) use self::keys::{ClusterKeys, HandshakeRole, HelloKey, ProofInput, ResetKey, certificate_name};
 pub use self::pem::CertificateNames;
-pub(crate) use self::pem::{CertificateFault, MAX_CERTIFICATES, Pem, PemText};
+pub(crate) use self::pem::{CertificateFault, MAX_CERTIFICATES, MAX_PEM, Pem, PemText};
 use zeroize::Zeroizing;
 
 use crate::error::IdentityError;

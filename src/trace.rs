@@ -50,6 +50,8 @@
 //! |---|---|---|---|
 //! | `node started` | info | `node`, `cluster`, `address` | |
 //! | `socket receive buffer is limited` | info | `size`, `requested`, `hint` | The system grants less than 2 MiB. |
+//! | `unknown setting is ignored` | warn | `name` | A variable begins with `DISTRIBUTE_`, but is no setting. |
+//! | `configuration of the program replaces the operator's preset` | warn | `hint` | |
 //! | `node stopping`, `node stopped` | info | | |
 //! | `drain hook panicked`, `drain hook cancelled at shutdown timeout` | warn | | The drain continues. |
 //! | `handlers still running at shutdown timeout` | warn | `handlers`, `methods`, `actors` | |

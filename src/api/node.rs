@@ -8,5 +8,7 @@ pub(crate) mod operation;
 pub(crate) mod operations;
 mod readiness;
 pub(crate) mod sessions;
+pub(crate) mod settings;
+pub(crate) mod signals;
 #[cfg(feature = "tunnel")]
 mod tunnel;

@@ -104,7 +104,7 @@ impl Config {
         if pool.holds_frames() { share.max(self.frame_pool_size()) } else { share }
     }
 
-    pub(super) fn validate_memory_budget(&self) -> Result<(), ConfigError> {
+    pub(crate) fn validate_memory_budget(&self) -> Result<(), ConfigError> {
         check(
             self.memory_budget.is_none_or(|sum| self.part_size(sum) >= MIN_PART),
             "memory_budget",

@@ -10,6 +10,7 @@ use crate::proto::membership::{self, MemberChange};
 use crate::proto::node::{self, Input, nat};
 use crate::proto::sessions;
 use crate::shared::commands::MemberCommand;
+use crate::shared::lifecycle::Failure;
 use crate::shared::node_queue::{Content, IncomingPacket};
 use crate::util::clock::now;
 use crate::util::tasks::SpawnBoxed;
@@ -120,6 +121,10 @@ impl NodeTask {
                 return shared.command(MemberCommand::NotSuperseded);
             }
             tracing::error!(target: target::NODE, %by, "superseded by a newer generation; node stops");
+            // A platform may start the successor of a node that is still shutting down.
+            if !shared.lifecycle.is_shutting_down() {
+                shared.lifecycle.fail(Failure::Superseded(by.clone()));
+            }
             shared.events.publish(SessionChange::Superseded(by));
             shared.stop_superseded().await;
         });

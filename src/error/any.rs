@@ -5,7 +5,8 @@ use std::fmt;
 
 use crate::error::{
     CallError, CodecError, ConfigError, ConnectError, Effect, ElectionError, IdentityError, OtherError, ParseError,
-    RegistryError, RequestStreamError, Retryable, SendError, StaleToken, StartError, TryRecvError, TrySendError,
+    RegistryError, RequestStreamError, Retryable, SendError, SettingsError, StaleToken, StartError, StopError,
+    TryRecvError, TrySendError,
 };
 
 /// Any error of this crate, for use with `?`.
@@ -43,6 +44,10 @@ pub enum Error {
     RequestStream(#[from] RequestStreamError),
     #[error(transparent)]
     Other(#[from] OtherError),
+    #[error(transparent)]
+    Settings(#[from] SettingsError),
+    #[error(transparent)]
+    Stop(#[from] StopError),
 }
 
 /// Passes a method call to the error that the value holds.
@@ -63,6 +68,8 @@ macro_rules! of_source {
             Error::StaleToken(error) => error.$method(),
             Error::RequestStream(error) => error.$method(),
             Error::Other(error) => error.$method(),
+            Error::Settings(error) => error.$method(),
+            Error::Stop(error) => error.$method(),
         }
     };
 }
@@ -97,6 +104,8 @@ impl fmt::Debug for Error {
                 Self::StaleToken(error) => ("StaleToken", error),
                 Self::RequestStream(error) => ("RequestStream", error),
                 Self::Other(error) => ("Other", error),
+                Self::Settings(error) => ("Settings", error),
+                Self::Stop(error) => ("Stop", error),
             };
             return f.debug_tuple(variant).field(error).finish();
         }

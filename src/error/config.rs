@@ -14,6 +14,10 @@ impl ConfigError {
         Self { field, rule }
     }
 
+    pub(crate) fn of_setting(self, field: &'static str) -> Self {
+        Self { field, ..self }
+    }
+
     /// Returns the path of the field, for example `membership.probe_timeout`.
     #[must_use]
     pub fn field(&self) -> &'static str {

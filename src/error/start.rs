@@ -82,7 +82,7 @@ fn bind_hint(error: &io::Error) -> &'static str {
     match error.kind() {
         io::ErrorKind::AddrNotAvailable => {
             ", which is not an address of this machine; behind a NAT or a published port, set a local address with \
-             `NodeBuilder::bind`"
+             `NodeBuilder::bind` or DISTRIBUTE_BIND"
         }
         _ => "",
     }

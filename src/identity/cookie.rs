@@ -14,6 +14,7 @@ use data_encoding::{BASE32_NOPAD, HEXLOWER};
 use sha2::{Digest, Sha256};
 use zeroize::Zeroizing;
 
+pub(crate) use self::text::contains_generated;
 use super::{SecretKey, with_clean_stack};
 use crate::error::IdentityError;
 use crate::id::ClusterName;
@@ -156,7 +157,12 @@ impl Cookie {
         let name = variable.as_ref().to_string_lossy();
         let value = std::env::var_os(&variable).ok_or_else(|| IdentityError::NotSet { variable: name.to_string() })?;
         let value = Zeroizing::new(value.into_encoded_bytes());
-        Self::from_saved(&value, Accept::Strong, &format!("environment variable {name}"))
+        Self::from_setting(&value, &format!("environment variable {name}"))
+    }
+
+    /// Parses the value of a variable, or of a line in a node file.
+    pub(crate) fn from_setting(value: &[u8], place: &str) -> Result<Self, IdentityError> {
+        Self::from_saved(value, Accept::Strong, place)
     }
 
     /// Parses a generated cookie, for programs that keep it in a secret store.
@@ -553,9 +559,8 @@ pub(super) fn sync_directory_of(path: &Path) {
 }
 
 /// Decodes a file in UTF-8, or in UTF-16 with a byte order mark.
-#[cfg(feature = "guests")]
-pub(super) fn decode_text(bytes: &[u8]) -> Option<Zeroizing<String>> {
-    text::decode(bytes).ok()
+pub(crate) fn decode_text(bytes: &[u8]) -> Option<Zeroizing<String>> {
+    with_clean_stack(|| text::decode(bytes)).ok()
 }
 
 fn write_private(path: &Path, text: &[u8]) -> io::Result<()> {
@@ -572,7 +577,7 @@ fn write_private(path: &Path, text: &[u8]) -> io::Result<()> {
 /// Returns the permission bits of a file if they let its group or others do anything. A directory fails when it is
 /// read.
 #[cfg(unix)]
-pub(super) fn access_of_others(file: &File) -> io::Result<Option<u32>> {
+pub(crate) fn access_of_others(file: &File) -> io::Result<Option<u32>> {
     use std::os::unix::fs::PermissionsExt;
     let metadata = file.metadata()?;
     let mode = metadata.permissions().mode() & 0o7777;
@@ -580,7 +585,7 @@ pub(super) fn access_of_others(file: &File) -> io::Result<Option<u32>> {
 }
 
 #[cfg(not(unix))]
-pub(super) fn access_of_others(_: &File) -> io::Result<Option<u32>> {
+pub(crate) fn access_of_others(_: &File) -> io::Result<Option<u32>> {
     Ok(None)
 }
 

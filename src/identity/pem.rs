@@ -15,7 +15,7 @@ use crate::error::IdentityError;
 pub(crate) const MAX_CERTIFICATES: usize = 4;
 
 /// Maximum size of a certificate or key file, in bytes.
-const MAX_PEM: u64 = 1 << 20;
+pub(crate) const MAX_PEM: u64 = 1 << 20;
 
 /// Maximum size of a revocation list, in bytes.
 pub(super) const MAX_REVOCATIONS: u64 = 16 << 20;
@@ -61,35 +61,30 @@ pub(crate) struct PemText {
 #[derive(Clone)]
 enum Origin {
     File(PathBuf),
-    Given(&'static str),
+    /// A description of the source.
+    Given(String),
 }
 
 impl Pem {
+    pub(crate) fn new(authorities: PemText, certificate: PemText, key: PemText, is_shared: bool) -> Self {
+        Self { authorities, certificate, key, revocations: Vec::new(), names: CertificateNames::default(), is_shared }
+    }
+
     pub(super) fn read(
         authorities: &Path,
         certificate: &Path,
         key: &Path,
         is_shared: bool,
     ) -> Result<Self, IdentityError> {
-        Ok(Self {
-            authorities: PemText::read(authorities, MAX_PEM)?,
-            certificate: PemText::read(certificate, MAX_PEM)?,
-            key: PemText::read_key(key, is_shared)?,
-            revocations: Vec::new(),
-            names: CertificateNames::default(),
-            is_shared,
-        })
+        let authorities = PemText::read(authorities, MAX_PEM)?;
+        let certificate = PemText::read(certificate, MAX_PEM)?;
+        Ok(Self::new(authorities, certificate, PemText::read_key(key, is_shared)?, is_shared))
     }
 
     pub(super) fn given(authorities: &[u8], certificate: &[u8], key: &[u8]) -> Self {
-        Self {
-            authorities: PemText::given("the given authorities", authorities),
-            certificate: PemText::given("the given certificate", certificate),
-            key: PemText::given("the given key", key),
-            revocations: Vec::new(),
-            names: CertificateNames::default(),
-            is_shared: false,
-        }
+        let authorities = PemText::given("the given authorities", authorities);
+        let certificate = PemText::given("the given certificate", certificate);
+        Self::new(authorities, certificate, PemText::given("the given key", key), false)
     }
 
     /// Reads the same files again. Revocation lists that were not loaded from a file remain unchanged.
@@ -134,15 +129,15 @@ impl fmt::Debug for Pem {
 }
 
 impl PemText {
-    pub(crate) fn given(what: &'static str, bytes: &[u8]) -> Self {
-        Self { origin: Origin::Given(what), bytes: Arc::new(Zeroizing::new(bytes.to_vec())) }
+    pub(crate) fn given(what: &str, bytes: &[u8]) -> Self {
+        Self { origin: Origin::Given(what.to_owned()), bytes: Arc::new(Zeroizing::new(bytes.to_vec())) }
     }
 
     pub(crate) fn read_revocations(path: &Path) -> Result<Self, IdentityError> {
         Self::read(path, MAX_REVOCATIONS)
     }
 
-    fn read(path: &Path, max: u64) -> Result<Self, IdentityError> {
+    pub(crate) fn read(path: &Path, max: u64) -> Result<Self, IdentityError> {
         let file = File::open(path).map_err(|source| IdentityError::Read { path: path.into(), source })?;
         Self::take(path, file, max)
     }
@@ -181,7 +176,7 @@ impl PemText {
     pub(crate) fn place(&self) -> String {
         match &self.origin {
             Origin::File(path) => path.display().to_string(),
-            Origin::Given(what) => (*what).to_owned(),
+            Origin::Given(what) => what.clone(),
         }
     }
 

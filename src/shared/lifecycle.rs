@@ -8,6 +8,7 @@ use std::time::Instant;
 use tokio::sync::watch;
 
 use super::{Shared, current};
+use crate::id::NodeId;
 use crate::util::clock::now;
 
 /// Phase of a node. Each phase can use the parts that stop in later ones. A node may skip phases. It returns to one only if
@@ -47,6 +48,14 @@ pub(crate) struct Lifecycle {
     /// Each drain has a receiver while it hands over.
     pub(crate) hand_overs: watch::Sender<()>,
     is_reopened: AtomicBool,
+    failure: OnceLock<Failure>,
+}
+
+/// The reason why a node stops without a request of its program.
+#[derive(Clone, Debug)]
+pub(crate) enum Failure {
+    Superseded(NodeId),
+    Aborted,
 }
 
 /// The one shutdown of a node.
@@ -72,6 +81,7 @@ impl Default for Lifecycle {
             shutdown: OnceLock::new(),
             hand_overs: watch::Sender::default(),
             is_reopened: AtomicBool::new(false),
+            failure: OnceLock::new(),
         }
     }
 }
@@ -91,6 +101,15 @@ impl Lifecycle {
     /// Returns whether a shutdown has begun, and not only a drain.
     pub(crate) fn is_shutting_down(&self) -> bool {
         self.shutdown().is_some()
+    }
+
+    /// Keeps the first reason.
+    pub(crate) fn fail(&self, failure: Failure) {
+        let _ = self.failure.set(failure);
+    }
+
+    pub(crate) fn failure(&self) -> Option<&Failure> {
+        self.failure.get()
     }
 
     /// Begins a phase, unless it has begun.

@@ -1,6 +1,7 @@
 //! The builder of a node.
 
 mod credentials;
+mod from_settings;
 #[cfg(feature = "guests")]
 mod roles;
 mod start;
@@ -12,6 +13,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 use self::credentials::NodeCredentials;
+use self::from_settings::OperatorConfig;
 use crate::api::discovery::{Discovery, Seed, SeedSource};
 use crate::api::node::handle::Node;
 use crate::api::registry::{ConflictPolicy, NameFilter};
@@ -80,11 +82,12 @@ impl Node {
             #[cfg(feature = "tunnel")]
             tunnels: super::tunnel::TunnelOptions::default(),
             config: Config::default(),
+            operator_config: OperatorConfig::default(),
         }
     }
 }
 
-/// Configures and starts a node. Created by [`Node::member`].
+/// Configures and starts a node. Created by [`Node::member`] or [`Node::from_env`].
 ///
 /// # Roles
 /// By default, a node is a full member of its cluster. A program that comes and goes, or that other nodes cannot reach,
@@ -128,6 +131,7 @@ pub struct NodeBuilder {
     #[cfg(feature = "tunnel")]
     tunnels: super::tunnel::TunnelOptions,
     config: Config,
+    operator_config: OperatorConfig,
 }
 
 impl fmt::Debug for NodeBuilder {
@@ -154,6 +158,12 @@ const MAX_ZONE_LEN: usize = 64;
 pub const MAX_SCOPES: usize = 64;
 
 impl NodeBuilder {
+    /// Returns the name of the node, unless it is invalid. Use it if other options depend on a name that
+    /// [`Node::from_env`] has read.
+    pub fn node_name(&self) -> Option<&NodeName> {
+        self.name.as_ref().ok()
+    }
+
     /// Sets the cookie that all nodes of the cluster share. [`Node::builder`] requires either a cookie or an
     /// [`identity`](Self::identity).
     ///
@@ -288,12 +298,7 @@ impl NodeBuilder {
     #[doc(alias = "locality")]
     pub fn zone(mut self, name: impl Into<String>) -> Self {
         let name = name.into();
-        // Files of variables leave such characters, and the node would be alone in its zone.
-        let zone = match name.find(|c: char| c.is_whitespace() || matches!(c, '\u{feff}' | '"' | '\'')) {
-            Some(_) => Err(ParseError::expected("a zone without white space and quotes")),
-            None => Label::parse_within(name.clone(), MAX_ZONE_LEN),
-        };
-        self.zone = Some(zone.map_err(|source| StartError::InvalidName { name, source }));
+        self.zone = Some(parse_zone(&name).map_err(|source| StartError::InvalidName { name, source }));
         self
     }
 
@@ -630,14 +635,20 @@ impl NodeBuilder {
 
     /// Sets the configuration: timeouts, intervals and limits.
     ///
-    /// Replaces all earlier settings, including the preset of a guest. [`configure`](Self::configure) changes single ones.
-    pub fn config(mut self, config: Config) -> Self {
+    /// Replaces all earlier settings, including the preset of a guest. If it replaces the preset of an
+    /// [operator](Node::from_env), it logs a warning. [`configure`](Self::configure) changes single settings.
+    pub fn config(self, config: Config) -> Self {
+        self.operator_config.warn_if_replaced_by(&config);
+        self.with_config(config)
+    }
+
+    fn with_config(mut self, config: Config) -> Self {
         let Config { strict_names, has_tunnel, ignores_tunnel_dates, .. } = self.config;
         self.config = Config { strict_names, has_tunnel, ignores_tunnel_dates, ..config };
         self
     }
 
-    /// Changes single settings, and keeps the others: the defaults, an earlier [`config`](Self::config), or the preset of a guest.
+    /// Changes single settings, and keeps the others: the defaults, an earlier [`config`](Self::config), or a preset.
     ///
     /// ```
     /// use distribute::{Cookie, Node};
@@ -648,7 +659,7 @@ impl NodeBuilder {
     pub fn configure(self, change: impl FnOnce(&mut Config)) -> Self {
         let mut config = self.config.clone();
         change(&mut config);
-        self.config(config)
+        self.with_config(config)
     }
 
     /// Lets other builds read the values of this node only by name, as serde_json would. [`Node::member`] sets this.
@@ -688,4 +699,12 @@ impl NodeBuilder {
 
 fn invalid_name((name, source): (String, ParseError)) -> StartError {
     StartError::InvalidName { name, source }
+}
+
+fn parse_zone(name: &str) -> Result<Label, ParseError> {
+    // Files of variables leave such characters, and the node would be alone in its zone.
+    if name.contains(|c: char| c.is_whitespace() || matches!(c, '\u{feff}' | '"' | '\'')) {
+        return Err(ParseError::expected("a zone without white space and quotes"));
+    }
+    Label::parse_within(name.to_owned(), MAX_ZONE_LEN)
 }

@@ -22,8 +22,9 @@ use crate::util::tasks::spawn_boxed;
 ///
 /// | to | use |
 /// |---|---|
-/// | start a node | [`member`](Self::member), [`builder`](Self::builder), [`ready`](Self::ready), [`is_ready`](Self::is_ready), [`join_report`](Self::join_report) |
-/// | stop it | [`shutdown`](Self::shutdown), [`drain`](Self::drain), [`before_drain`](Self::before_drain) |
+/// | configure a node | [`member`](Self::member), [`builder`](Self::builder), [`from_env`](Self::from_env), [`from_file`](Self::from_file), [`from_settings`](Self::from_settings) |
+/// | wait for its cluster | [`ready`](Self::ready), [`is_ready`](Self::is_ready), [`join_report`](Self::join_report) |
+/// | stop it | [`run_until_signal`](Self::run_until_signal), [`shutdown`](Self::shutdown), [`stopped`](Self::stopped), [`drain`](Self::drain), [`before_drain`](Self::before_drain) |
 /// | serve a trait or a method | [`serve`](Self::serve), [`handle`](Self::handle), [`handle_inline`](Self::handle_inline) |
 /// | serve streams | [`handle_stream`](Self::handle_stream), [`handle_client_stream`](Self::handle_client_stream), [`handle_bidi_stream`](Self::handle_bidi_stream) |
 /// | call a method | [`call`](Self::call), [`multicall`](Self::multicall) |
@@ -233,7 +234,7 @@ impl Node {
     /// # use distribute::{Cookie, Node};
     /// # let node = Node::member("shop@127.0.0.1:0", Cookie::generate()).start().await?;
     /// # if false {
-    /// let _ = tokio::signal::ctrl_c().await;
+    /// distribute::node::stop_signal()?.await;
     /// # }
     /// node.shutdown().await;
     /// # Ok(()) }

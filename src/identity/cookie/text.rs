@@ -75,7 +75,7 @@ pub(super) fn after_prefix(text: &str) -> Option<&str> {
 }
 
 /// Returns whether a text contains a large part of a generated cookie, or a whole one with other characters in it.
-fn contains_generated(text: &str) -> bool {
+pub(crate) fn contains_generated(text: &str) -> bool {
     let is_digit = |byte: &u8| matches!(byte.to_ascii_lowercase(), b'a'..=b'z' | b'2'..=b'7');
     let mut starts = text.char_indices().filter_map(|(at, _)| after_prefix(&text[at..]));
     if starts.any(|rest| rest.bytes().take_while(is_digit).count() >= MIN_RECOGNISED_DIGITS) {

@@ -99,7 +99,7 @@ pub(super) async fn run(builder: NodeBuilder) -> Result<Node, StartError> {
 }
 
 /// Finds the errors that need no I/O.
-fn check(builder: NodeBuilder) -> Result<(BindOptions, RunOptions), StartError> {
+fn check(mut builder: NodeBuilder) -> Result<(BindOptions, RunOptions), StartError> {
     let name = builder.name?;
     let cluster = builder.cluster?;
     let scopes = builder.scopes.into_iter().collect::<Result<BTreeSet<_>, _>>()?;
@@ -109,6 +109,7 @@ fn check(builder: NodeBuilder) -> Result<(BindOptions, RunOptions), StartError> 
     }
     let has_seeds = !builder.seeds.is_empty() || !builder.discoveries.is_empty();
     let seeds = Seeds::new(builder.seeds.into_iter().collect::<Result<_, _>>()?, builder.discoveries);
+    builder.operator_config.apply(&mut builder.config)?;
     builder.config.validate()?;
     if let Some(address) = known_addresses(&name, &seeds, &builder.advertise).find(|address| !is_dialable(*address)) {
         return Err(StartError::InvalidAddress(address));

@@ -1,0 +1,110 @@
+//! The settings of a node as its operator gives them: variables, and the lines of a node file.
+//!
+//! Any value may be a secret in the wrong place, so no error repeats one. [`Node::from_env`](crate::Node::from_env) has the rules.
+
+mod credentials;
+mod file;
+mod names;
+mod values;
+
+use std::collections::BTreeMap;
+use std::ffi::{OsStr, OsString};
+use std::fmt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use self::file::NodeFile;
+pub use self::names::Setting;
+use self::names::{PREFIX, TOOL_VARIABLES, is_printable};
+pub use self::values::Roles;
+use self::values::Value;
+use crate::error::SettingsError;
+use crate::event_log::target;
+use crate::identity::contains_generated;
+
+/// The variables and the file of a node. Each value is checked when it is used.
+#[derive(Clone, Default)]
+pub struct Settings {
+    variables: BTreeMap<Setting, Value>,
+    file: Option<Arc<NodeFile>>,
+}
+
+impl fmt::Debug for Settings {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Settings").field("file", &self.file_path()).finish_non_exhaustive()
+    }
+}
+
+impl Settings {
+    /// Reads variables, and the node file that `file` or else a variable names. A later variable replaces an earlier one.
+    pub fn read(
+        file: Option<&Path>,
+        variables: &mut dyn Iterator<Item = (OsString, OsString)>,
+    ) -> Result<Self, SettingsError> {
+        let mut settings = Self::default();
+        for (name, value) in variables {
+            let Some(setting) = setting_of_variable(&name) else { continue };
+            if let Some(value) = Value::of_variable(setting, value) {
+                settings.variables.insert(setting, value);
+            }
+        }
+        let path = match (file, settings.variables.get(&Setting::NodeFile)) {
+            (Some(path), _) => path.to_owned(),
+            (None, Some(value)) => path_of_node_file(value)?,
+            (None, None) => return Ok(settings),
+        };
+        let file = Arc::new(NodeFile::read(&path)?);
+        settings.file = Some(file.clone());
+        file.check_access(settings.flag(Setting::SharedSecrets)?.unwrap_or(false))?;
+        Ok(settings)
+    }
+
+    /// Returns the absolute path of the node file.
+    pub fn file_path(&self) -> Option<&Path> {
+        self.file.as_ref().map(|file| &*file.path)
+    }
+
+    /// Returns whether a variable or a line gives the setting a value.
+    pub fn has(&self, setting: Setting) -> bool {
+        self.get(setting).is_some()
+    }
+
+    /// Returns the absolute path in a setting.
+    pub fn path(&self, setting: Setting) -> Result<Option<PathBuf>, SettingsError> {
+        self.get(setting).map(Value::path).transpose()
+    }
+
+    fn get(&self, setting: Setting) -> Option<&Value> {
+        self.variables.get(&setting).or_else(|| self.file.as_ref()?.values.get(&setting))
+    }
+
+    /// Returns an error that names the variable or the line of a setting, or the place where it is missing.
+    pub fn invalid(&self, setting: Setting, reason: impl fmt::Display) -> SettingsError {
+        let place = match (self.get(setting), self.file_path()) {
+            (Some(value), _) => return value.invalid(reason),
+            (None, Some(path)) => format!("{}: {setting}", path.display()),
+            (None, None) => setting.to_string(),
+        };
+        SettingsError::new(place, Some(setting.name()), reason.to_string())
+    }
+}
+
+fn setting_of_variable(name: &OsStr) -> Option<Setting> {
+    let name = values::trim(name.to_str()?);
+    let setting = Setting::of_name(name);
+    // Kubernetes adds such variables for each service whose name begins with `distribute`.
+    if setting.is_none() && name.starts_with(PREFIX) && !TOOL_VARIABLES.contains(&name) {
+        tracing::warn!(target: target::NODE, name = is_printable(name).then_some(name), "unknown setting is ignored");
+    }
+    setting
+}
+
+/// Errors of the file show this path, so it must not be the content of a file.
+fn path_of_node_file(value: &Value) -> Result<PathBuf, SettingsError> {
+    let path = value.path()?;
+    let text = path.to_string_lossy();
+    if !path.exists() && (text.contains(['=', '\n']) || contains_generated(&text)) {
+        return Err(value.invalid("expected the path of a node file, not its content"));
+    }
+    Ok(path)
+}

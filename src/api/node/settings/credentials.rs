@@ -1,0 +1,174 @@
+//! The cookie and the certificates in the settings.
+
+use std::path::{Path, PathBuf};
+
+use data_encoding::BASE64_MIME;
+use zeroize::Zeroizing;
+
+use super::file::exposure;
+use super::values::Value;
+use super::{Setting, Settings};
+use crate::error::{IdentityError, SettingsError};
+use crate::identity::{CertificateNames, Cookie, Identity, MAX_PEM, Pem, PemText};
+
+/// A credential, which one setting has as a path and another one as its content.
+#[derive(Clone, Copy)]
+struct Credential {
+    path: Setting,
+    content: Setting,
+}
+
+const COOKIE: Credential = Credential { path: Setting::CookieFile, content: Setting::Cookie };
+const AUTHORITIES: Credential = Credential { path: Setting::Ca, content: Setting::CaBase64 };
+const CERTIFICATE: Credential = Credential { path: Setting::NodeCert, content: Setting::NodeCertBase64 };
+const KEY: Credential = Credential { path: Setting::NodeKey, content: Setting::NodeKeyBase64 };
+
+enum Source<'a> {
+    Path(&'a Value),
+    Content(&'a Value),
+}
+
+impl Settings {
+    /// Reads the cookie, the certificates, or both.
+    pub fn identity(&self) -> Result<Identity, SettingsError> {
+        let identity = Identity { cookie: self.cookie()?, pem: self.pem()? };
+        if identity.cookie.is_none() && identity.pem.is_none() {
+            let reason = format!(
+                "it is not set, and a node needs a secret; `distribute cookie new FILE` creates this file, or set {}, or \
+                 certificates",
+                Setting::Cookie
+            );
+            return Err(self.invalid(Setting::CookieFile, reason));
+        }
+        Ok(identity)
+    }
+
+    /// Reads the cookie.
+    pub fn cookie(&self) -> Result<Option<Cookie>, SettingsError> {
+        self.check_single_source()?;
+        let cookie = match self.source(COOKIE)? {
+            None => return Ok(None),
+            Some(Source::Path(value)) if self.shares_secrets()? => read_file(value, |path| Cookie::load_shared(path)),
+            Some(Source::Path(value)) => read_file(value, |path| Cookie::load(path)),
+            Some(Source::Content(value)) => {
+                Cookie::from_setting(value.text()?.as_bytes(), &value.place()).map_err(|error| match error {
+                    IdentityError::InvalidCookie { reason, .. } => value.invalid(reason),
+                    error => value.invalid(error),
+                })
+            }
+        };
+        cookie.map(Some)
+    }
+
+    /// Returns whether the settings have the certificate or the key of a node.
+    pub fn has_certificate(&self) -> bool {
+        [CERTIFICATE, KEY].into_iter().any(|credential| self.has(credential.path) || self.has(credential.content))
+    }
+
+    /// Returns how certificates name their nodes.
+    pub fn certificate_names(&self) -> Result<CertificateNames, SettingsError> {
+        let names = self.parse(Setting::CertNames, |text| match &*text.to_ascii_lowercase() {
+            "uri" => Ok(CertificateNames::Uri),
+            "host" => Ok(CertificateNames::Host),
+            "any" => Ok(CertificateNames::Any),
+            _ => Err("expected `uri`, `host` or `any`"),
+        });
+        Ok(names?.unwrap_or(CertificateNames::Uri))
+    }
+
+    fn pem(&self) -> Result<Option<Pem>, SettingsError> {
+        let names = self.certificate_names()?;
+        let companions = [Setting::Ca, Setting::CaBase64, Setting::Crl, Setting::CrlBase64];
+        if !self.has_certificate() && !companions.into_iter().any(|setting| self.has(setting)) {
+            return Ok(None);
+        }
+        let is_shared = self.shares_secrets()?;
+        let certificate = self.pem_text(CERTIFICATE, &|path| PemText::read(path, MAX_PEM))?;
+        let key = self.pem_text(KEY, &|path| PemText::read_key(path, is_shared))?;
+        let authorities = self.pem_text(AUTHORITIES, &|path| PemText::read(path, MAX_PEM))?;
+        let mut pem = Pem::new(authorities, certificate, key, is_shared);
+        pem.names = names;
+        pem.revocations = self.revocations()?;
+        Ok(Some(pem))
+    }
+
+    fn revocations(&self) -> Result<Vec<PemText>, SettingsError> {
+        let mut lists = Vec::from_iter(self.get(Setting::CrlBase64).map(decode).transpose()?);
+        if let Some(value) = self.get(Setting::Crl) {
+            // Beside a list in the settings, the file only brings later revocations.
+            let is_awaited = !lists.is_empty() && matches!(value.path()?.try_exists(), Ok(false));
+            if !is_awaited {
+                lists.push(read_file(value, PemText::read_revocations)?);
+            }
+        }
+        Ok(lists)
+    }
+
+    fn pem_text(
+        &self,
+        credential: Credential,
+        read: &dyn Fn(&Path) -> Result<PemText, IdentityError>,
+    ) -> Result<PemText, SettingsError> {
+        match self.source(credential)? {
+            Some(Source::Path(value)) => read_file(value, read),
+            Some(Source::Content(value)) => decode(value),
+            None => {
+                let reason = format!("it is not set; a node with certificates needs it, or {}", credential.content);
+                Err(self.invalid(credential.path, reason))
+            }
+        }
+    }
+
+    fn shares_secrets(&self) -> Result<bool, SettingsError> {
+        Ok(self.flag(Setting::SharedSecrets)?.unwrap_or(false))
+    }
+
+    fn source(&self, credential: Credential) -> Result<Option<Source<'_>>, SettingsError> {
+        match (self.get(credential.path), self.get(credential.content)) {
+            (Some(path), Some(content)) => {
+                Err(content.invalid(format_args!("{} is set too; remove one", path.place())))
+            }
+            (path, content) => Ok(path.map(Source::Path).or_else(|| content.map(Source::Content))),
+        }
+    }
+
+    /// Otherwise a forgotten variable would replace a part of the file's credentials, or add a second factor to them.
+    fn check_single_source(&self) -> Result<(), SettingsError> {
+        let Some(file) = &self.file else { return Ok(()) };
+        let all = [COOKIE, AUTHORITIES, CERTIFICATE, KEY].map(|credential| [credential.path, credential.content]);
+        let variable = all.as_flattened().iter().find_map(|setting| self.variables.get(setting));
+        let line = all.as_flattened().iter().find_map(|setting| file.values.get(setting));
+        match variable.zip(line) {
+            Some((variable, line)) => Err(variable.invalid(format_args!(
+                "the node file has credentials too ({}); take all of them from the file, or all from variables",
+                line.place()
+            ))),
+            None => Ok(()),
+        }
+    }
+}
+
+fn decode(value: &Value) -> Result<PemText, SettingsError> {
+    let bytes = BASE64_MIME.decode(value.text()?.as_bytes()).map(Zeroizing::new);
+    let bytes =
+        bytes.map_err(|_| value.invalid("expected the whole base64 of a file, as `base64 -w0 FILE` prints it"))?;
+    Ok(PemText::given(&value.place(), &bytes))
+}
+
+fn read_file<T>(value: &Value, read: impl Fn(&Path) -> Result<T, IdentityError>) -> Result<T, SettingsError> {
+    let path = value.path()?;
+    read(&path).map_err(|error| match error {
+        // The value may be the secret itself, so errors show only as much of the path as exists.
+        IdentityError::Read { source, .. } if path.symlink_metadata().is_err() => {
+            let directory = existing_directory(&path);
+            value.invalid(format_args!("cannot open the file with this path, below {}: {source}", directory.display()))
+        }
+        IdentityError::Read { source, .. } => value.invalid(format_args!("cannot read {}: {source}", path.display())),
+        IdentityError::Exposed { mode, .. } => value.invalid(exposure(&path, mode)),
+        error => value.invalid(error),
+    })
+}
+
+fn existing_directory(path: &Path) -> PathBuf {
+    path.ancestors().find(|ancestor| ancestor.is_dir()).unwrap_or_else(|| Path::new(".")).to_owned()
+}

@@ -1,0 +1,207 @@
+//! Nodes with the settings of an operator: variables and node files.
+
+mod certificates;
+mod files;
+
+use std::ffi::OsString;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use distribute::error::SettingsError;
+use distribute::node::NodeBuilder;
+use distribute::{Config, Cookie, Node};
+use kit::World;
+use kit::log::Log;
+use kit::{ip, secs, within};
+use tracing::Level;
+
+/// The bytes 0 to 31.
+const COOKIE: &str = "pk1-aaaqeayeaudaocajbifqydiob4ibceqtcqkrmfyydenbwha5dypqeeggyf";
+
+/// Returns the builder of `a@10.0.0.1`, unless `more` replaces that name. It has the names without their prefix.
+fn builder(more: &[(&str, &str)]) -> Result<NodeBuilder, SettingsError> {
+    from_short_names(&[&[("NODE_NAME", "a@10.0.0.1"), ("COOKIE", COOKIE)], more].concat())
+}
+
+fn from_short_names(pairs: &[(&str, &str)]) -> Result<NodeBuilder, SettingsError> {
+    Node::from_settings(pairs.iter().map(|(name, value)| (format!("DISTRIBUTE_{name}"), value)))
+}
+
+async fn start(world: &World, host: u8, builder: NodeBuilder) -> Node {
+    builder.network(&world.network.host(ip(host))).start().await.unwrap()
+}
+
+/// Writes a file that only its owner can read.
+fn write_secret(directory: &Path, name: &str, content: impl AsRef<[u8]>) -> PathBuf {
+    let path = directory.join(name);
+    fs::write(&path, content).unwrap();
+    set_mode(&path, 0o600);
+    path
+}
+
+#[cfg_attr(not(unix), allow(unused_variables, reason = "only Unix has modes"))]
+fn set_mode(path: &Path, mode: u32) {
+    #[cfg(unix)]
+    fs::set_permissions(path, std::os::unix::fs::PermissionsExt::from_mode(mode)).unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn each_setting_reaches_the_node() {
+    let world = World::new(1);
+    let shared = [("CLUSTER", "shop"), ("PRESET", "wan"), ("BOOTSTRAP_EXPECT", "2")];
+    let own = [
+        ("BIND", "0.0.0.0"),
+        ("ADVERTISE", "10.0.0.1:5000, 10.0.0.9"),
+        ("ZONE", "north"),
+        ("MEMORY_BUDGET_MIB", "256"),
+        ("MANAGEMENT", "yes"),
+        ("LISTEN_FOR_TUNNELS", "10.0.0.1:8080"),
+    ];
+    let a = start(&world, 1, builder(&[&shared[..], &own].concat()).unwrap()).await;
+    assert_eq!(a.local_addr().port(), 4370);
+    assert_eq!(a.tunnel_addr(), Some((ip(1), 8080).into()));
+    assert_eq!((a.config().memory_budget, a.config().management), (Some(256 << 20), true));
+    assert_eq!(a.config().membership, Config::wan().membership);
+    assert!(tokio::time::timeout(secs(10), a.ready()).await.is_err(), "it waits for a second node");
+
+    let joining = [
+        [("NODE_NAME", "b@10.0.0.2"), ("SEEDS", "10.0.0.8,a@10.0.0.1"), ("ROLE", "member")],
+        [("NODE_NAME", "c@10.0.0.3"), ("DNS", "10.0.0.1"), ("ROLE", "client, outbound-only")],
+        [("NODE_NAME", "d@10.0.0.4"), ("TUNNELS", "ws://10.0.0.1:8080"), ("ROLE", "")],
+    ];
+    let mut nodes = Vec::new();
+    for (own, host) in joining.iter().zip(2..) {
+        let node = start(&world, host, builder(&[&shared[..], own].concat()).unwrap()).await;
+        within(secs(30), node.ready()).await.unwrap();
+        nodes.push(node);
+    }
+    let member = |node: &Node| a.membership().member(node.name()).unwrap();
+    let roles: Vec<_> = nodes.iter().map(member).map(|member| (member.client, member.outbound_only)).collect();
+    assert_eq!(roles, [(false, false), (true, true), (false, true)]);
+    assert_eq!(member(&a).addresses, [(ip(1), 5000).into(), (ip(9), 4370).into()]);
+
+    let stranger = start(&world, 5, builder(&[("NODE_NAME", "e@10.0.0.5")]).unwrap()).await;
+    assert!(stranger.connect(a.name()).await.is_err(), "it is in the default cluster");
+}
+
+#[tokio::test(start_paused = true)]
+async fn budget_and_management_of_the_operator_apply_last() {
+    let world = World::new(1);
+    let mut config = Config::default();
+    config.memory_budget = Some(1 << 30);
+    config.management = true;
+    let settings = builder(&[("MEMORY_BUDGET_MIB", "200"), ("MANAGEMENT", "false")]).unwrap();
+    let node = start(&world, 1, settings.config(config.clone())).await;
+    assert_eq!((node.config().memory_budget, node.config().management), (Some(200 << 20), false));
+
+    let node = start(&world, 2, builder(&[("NODE_NAME", "b@10.0.0.2")]).unwrap().config(config)).await;
+    assert_eq!((node.config().memory_budget, node.config().management), (Some(1 << 30), true));
+
+    start(&world, 3, builder(&[("NODE_NAME", "c@10.0.0.3"), ("MEMORY_BUDGET_MIB", "137")]).unwrap()).await;
+    let error = builder(&[("MEMORY_BUDGET_MIB", "136")]).unwrap().start().await.unwrap_err();
+    assert!(format!("{:?}", distribute::Error::from(error)).contains("DISTRIBUTE_MEMORY_BUDGET_MIB must be at least"));
+}
+
+#[test]
+fn only_a_configuration_that_replaces_the_preset_causes_a_warning() {
+    let (log, _capture) = Log::capture(Level::WARN);
+    let wan = || builder(&[("PRESET", "wan")]).unwrap();
+    drop(wan().configure(|config| config.call_timeout = secs(1)));
+    drop(wan().config(Config::wan()));
+    drop(builder(&[]).unwrap().config(Config::wan()));
+    assert!(log.lines().is_empty(), "{}", log.text());
+    drop(wan().config(Config::default()));
+    log.only("configuration of the program replaces the operator's preset");
+}
+
+#[test]
+fn missing_name_or_secret_is_an_error() {
+    let missing = |pairs: &[(&str, &str)]| from_short_names(pairs).unwrap_err().name();
+    assert_eq!(missing(&[("COOKIE", COOKIE), ("NAME", "a@h")]), Some("DISTRIBUTE_NODE_NAME"));
+    assert_eq!(missing(&[("NODE_NAME", "a@h")]), Some("DISTRIBUTE_COOKIE_FILE"));
+    assert_eq!(missing(&[("NODE_NAME", "a@h"), ("COOKIE", "\"\"")]), Some("DISTRIBUTE_COOKIE_FILE"));
+
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("cookie");
+    assert_eq!(
+        missing(&[("NODE_NAME", "a@h"), ("COOKIE_FILE", path.to_str().unwrap())]),
+        Some("DISTRIBUTE_COOKIE_FILE")
+    );
+    assert!(!path.exists());
+}
+
+#[test]
+fn error_names_its_variable() {
+    let too_many = "10.0.0.1,10.0.0.2,10.0.0.3,10.0.0.4,10.0.0.5";
+    for (name, values) in [
+        ("NODE_NAME", &["shop", "shop@0.0.0.0", "a@h:port"][..]),
+        ("CLUSTER", &["Shop", "a b"]),
+        ("SEEDS", &["a:b", "h:0", "a@h:0", "0.0.0.0", "a@0.0.0.0", "ws://h"]),
+        ("DNS", &["a@h"]),
+        ("BOOTSTRAP_EXPECT", &["two", "-1"]),
+        ("BIND", &["localhost:1", "1.2.3.4:65536"]),
+        ("ADVERTISE", &["0.0.0.0:1", "h", too_many]),
+        ("ROLE", &["server", "member,client"]),
+        ("ZONE", &["a b"]),
+        ("PRESET", &["fast"]),
+        ("TUNNELS", &["http://h"]),
+        ("LISTEN_FOR_TUNNELS", &["8080"]),
+        ("MEMORY_BUDGET_MIB", &["1GiB", "18446744073709551615"]),
+        ("MANAGEMENT", &["maybe"]),
+        ("COOKIE", &["short", &COOKIE[..60]]),
+        ("CERT_NAMES", &["dns"]),
+        ("NODE_FILE", &["DISTRIBUTE_NODE_NAME=a@h"]),
+    ] {
+        for value in values {
+            let error = builder(&[(name, value)]).unwrap_err();
+            assert!(error.to_string().starts_with(&format!("DISTRIBUTE_{name}: ")), "{name}={value}: {error}");
+        }
+    }
+    builder(&[("ADVERTISE", too_many.rsplit_once(',').unwrap().0)]).map(drop).unwrap();
+    let error = builder(&[("ROLE", "outbound-only"), ("LISTEN_FOR_TUNNELS", "127.0.0.1:1")]).unwrap_err();
+    assert_eq!(error.name(), Some("DISTRIBUTE_LISTEN_FOR_TUNNELS"));
+}
+
+#[test]
+fn setting_of_a_missing_feature_says_so() {
+    // Other packages of the workspace may turn the feature on.
+    if let Err(error) = builder(&[("SRV", "shop.internal")]) {
+        assert_eq!(error.to_string(), "DISTRIBUTE_SRV: this program was built without the feature `srv` of distribute");
+    }
+    assert_eq!(builder(&[("SRV", "a:b")]).unwrap_err().name(), Some("DISTRIBUTE_SRV"));
+}
+
+#[test]
+fn variables_may_have_quotes_spaces_and_line_ends() {
+    let pairs = [
+        ("\u{feff}DISTRIBUTE_NODE_NAME", "\"a@10.0.0.1\"\r".to_owned()),
+        ("DISTRIBUTE_CLUSTER", " 'shop' ".to_owned()),
+        ("DISTRIBUTE_COOKIE", format!("\"{COOKIE}\"\r")),
+        ("DISTRIBUTE_SEEDS", "\r".to_owned()),
+    ];
+    assert_eq!(Node::from_settings(pairs).unwrap().node_name().unwrap().as_str(), "a@10.0.0.1:4370");
+}
+
+#[test]
+fn unknown_variable_causes_only_a_warning() {
+    let (log, _capture) = Log::capture(Level::WARN);
+    let of_tool = [("NODE", "h"), ("NAME", "admin@tool"), ("CERT", "a"), ("KEY", "b"), ("GUEST", "c")];
+    builder(&[&of_tool[..], &[("SERVICE_HOST", "10.0.0.1")]].concat()).map(drop).unwrap();
+    assert_eq!(log.only("unknown setting is ignored").field("name"), "DISTRIBUTE_SERVICE_HOST");
+}
+
+#[cfg(unix)]
+#[test]
+fn only_a_path_may_have_other_bytes_than_utf8() {
+    let other = <OsString as std::os::unix::ffi::OsStringExt>::from_vec(b"a@\xff".to_vec());
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join(&other);
+    Cookie::load_or_generate(&path).unwrap();
+    let with_name = |name: OsString| {
+        let foreign = (other.clone(), other.clone());
+        let cookie_file = ("DISTRIBUTE_COOKIE_FILE".into(), path.clone().into_os_string());
+        Node::from_settings([foreign, ("DISTRIBUTE_NODE_NAME".into(), name), cookie_file])
+    };
+    with_name("a@h".into()).map(drop).unwrap();
+    assert_eq!(with_name(other.clone()).unwrap_err().to_string(), "DISTRIBUTE_NODE_NAME: the value is not UTF-8");
+}
