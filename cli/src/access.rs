@@ -1,17 +1,18 @@
 //! Options for the connection to a cluster: nodes and credentials.
 
+mod node_settings;
+
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use clap::builder::BoolishValueParser;
-use clap::parser::ValueSource;
-use clap::{ArgMatches, Args, ValueEnum};
+use clap::{Args, ValueEnum};
+use distribute::__companion::{Setting, Settings};
 use distribute::error::{AuthError, ConnectError, IdentityError, ParseError};
 use distribute::guest::GuestCredential;
 use distribute::node::NodeBuilder;
 use distribute::trust::{AllowList, CertificateNames};
-use distribute::{Config, Cookie, Identity, Node, NodeName};
+use distribute::{Cookie, Identity, Node, NodeName};
 
 use crate::contact::Contact;
 use crate::help;
@@ -26,25 +27,33 @@ pub(crate) struct Access {
     #[arg(value_name = "NODE", value_parser = contact, hide_env_values = true)]
     #[arg(long_help = help::OPTION_NODE)]
     pub(crate) contacts: Vec<Contact>,
+    /// Whether the contacts come from the settings of a node. One of them is then enough.
+    #[arg(skip)]
+    pub(crate) has_derived_contacts: bool,
+    /// Node file with the addresses and credentials of the cluster. [env: DISTRIBUTE_NODE_FILE]
+    #[arg(long, global = true, value_name = "FILE", long_help = help::OPTION_NODE_FILE)]
+    node_file: Option<PathBuf>,
+    #[arg(skip)]
+    settings: Settings,
     /// File with the cookie of the cluster; for `guest new`, with the cookie of the gates.
+    /// [env: DISTRIBUTE_COOKIE_FILE]
     ///
     /// The variable `DISTRIBUTE_COOKIE` may contain the cookie itself instead.
     /// Without certificates, the default is `cluster.cookie`.
-    #[arg(long, short, global = true, env = "DISTRIBUTE_COOKIE_FILE")]
+    #[arg(long, short, global = true)]
     cookie_file: Option<PathBuf>,
-    #[arg(skip)]
-    pub(crate) has_cookie_option: bool,
     /// File with the credential of a guest that may inspect. It replaces the cookie, and --node is then a gate.
     #[arg(long, global = true, env = "DISTRIBUTE_GUEST", value_name = "FILE")]
     #[arg(long_help = help::OPTION_GUEST)]
     pub(crate) guest: Option<PathBuf>,
     /// Accepts cookies, keys and credentials that other users can read, such as the secrets of systemd or Kubernetes.
+    /// [env: DISTRIBUTE_SHARED_SECRETS]
     ///
     /// Without this option, the tool rejects such files on Unix.
-    #[arg(long, global = true, env = "DISTRIBUTE_SHARED_SECRETS", value_parser = BoolishValueParser::new())]
+    #[arg(long, global = true)]
     shared_secrets: bool,
-    /// Name of the cluster.
-    #[arg(long, global = true, env = "DISTRIBUTE_CLUSTER", default_value = "default")]
+    /// Name of the cluster. [env: DISTRIBUTE_CLUSTER]
+    #[arg(long, global = true, default_value = "default")]
     pub(crate) cluster: String,
     /// Time limit for each node, in seconds.
     #[arg(long, global = true, default_value = "5", value_parser = seconds)]
@@ -56,8 +65,8 @@ pub(crate) struct Access {
 #[derive(Args, Default)]
 #[command(next_help_heading = "Clusters with a PKI")]
 struct Pki {
-    /// PEM file with the trusted authorities.
-    #[arg(long, global = true, env = "DISTRIBUTE_CA", value_name = "FILE")]
+    /// PEM file with the trusted authorities. [env: DISTRIBUTE_CA]
+    #[arg(long, global = true, value_name = "FILE")]
     #[arg(long_help = help::OPTION_CA)]
     ca: Option<PathBuf>,
     /// PEM file with the certificate of this tool.
@@ -72,8 +81,8 @@ struct Pki {
     /// Only one process at a time can use a name, so each operator needs a certificate.
     #[arg(long, global = true, env = "DISTRIBUTE_NAME", value_parser = node_name)]
     name: Option<NodeName>,
-    /// How certificates name their nodes: `Identity::certificate_names` of the members.
-    #[arg(long, global = true, env = "DISTRIBUTE_CERT_NAMES", value_enum, default_value_t)]
+    /// How certificates name their nodes: `Identity::certificate_names` of the members. [env: DISTRIBUTE_CERT_NAMES]
+    #[arg(long, global = true, value_enum, default_value_t)]
     #[arg(long_help = help::OPTION_CERT_NAMES)]
     cert_names: Names,
 }
@@ -110,17 +119,9 @@ pub(crate) fn invalid(error: impl std::error::Error) -> Failure {
     Failure::Failed(USAGE, explain(&error))
 }
 
-/// Variable that may contain the cookie.
-const COOKIE: &str = "DISTRIBUTE_COOKIE";
-
 impl Access {
-    /// Lets the option `--cookie-file` override the variable `DISTRIBUTE_GUEST`.
-    pub(crate) fn prefer_options(&mut self, matches: &ArgMatches) {
-        let is_option = |id| matches.value_source(id) == Some(ValueSource::CommandLine);
-        self.has_cookie_option = is_option("cookie_file");
-        if self.has_cookie_option && !is_option("guest") {
-            self.guest = None;
-        }
+    pub(crate) fn has_cookie_option(&self) -> bool {
+        self.cookie_file.is_some()
     }
 
     pub(crate) fn load_cookie(&self, file: &Path) -> Result<Cookie, IdentityError> {
@@ -133,30 +134,36 @@ impl Access {
 
     /// Loads the cookie of the cluster.
     pub(crate) fn cookie(&self) -> Result<Cookie, Failure> {
-        let cookie = match &self.cookie_file {
-            None if std::env::var_os(COOKIE).is_some() => Cookie::from_env(COOKIE),
-            file => self.load_cookie(file.as_deref().unwrap_or_else(|| Path::new("cluster.cookie"))),
-        };
-        cookie.map_err(|error| {
-            let hint = "copy the file of a member, and pass its path with --cookie-file";
-            Failure::Failed(USAGE, format!("{}; {hint}", explain(&error)))
-        })
+        if self.cookie_file.is_none()
+            && let Some(cookie) = self.settings.cookie().map_err(invalid)?
+        {
+            return Ok(cookie);
+        }
+        let file = self.cookie_file.as_deref().unwrap_or_else(|| Path::new("cluster.cookie"));
+        self.load_cookie(file).map_err(|error| Failure::Failed(USAGE, format!("{}; {}", explain(&error), help::ACCESS)))
     }
 
     fn is_cookie_given(&self) -> bool {
-        self.cookie_file.is_some() || std::env::var_os(COOKIE).is_some()
+        self.cookie_file.is_some() || self.settings.has(Setting::CookieFile) || self.settings.has(Setting::Cookie)
     }
 
     fn identity(&self) -> Result<Identity, Failure> {
+        let has_certificate = self.settings.has_certificate();
         let identity = match &self.pki {
-            Pki { ca: None, cert: None, key: None, .. } => return Ok(self.cookie()?.into()),
             Pki { ca: Some(ca), cert: Some(cert), key: Some(key), name: Some(_), .. } => {
                 let load = if self.shared_secrets { Identity::from_pem_shared } else { Identity::from_pem };
-                load(ca, cert, key)
+                load(ca, cert, key).map_err(invalid)?
             }
+            Pki { cert: None, key: None, .. } if has_certificate && self.is_tool()? => {
+                self.settings.identity().map_err(invalid)?
+            }
+            Pki { cert: None, key: None, .. } if has_certificate && !self.has_cookie_option() => {
+                return Err(Failure::Failed(USAGE, help::OWN_CERTIFICATE.to_owned()));
+            }
+            Pki { ca: None, cert: None, key: None, .. } => return Ok(self.cookie()?.into()),
             _ => return Err(Failure::Failed(USAGE, "a PKI needs all of --ca, --cert, --key and --name".to_owned())),
         };
-        let identity = identity.map_err(invalid)?.certificate_names(match self.pki.cert_names {
+        let identity = identity.certificate_names(match self.pki.cert_names {
             Names::Uri => CertificateNames::Uri,
             Names::Host => CertificateNames::Host,
             Names::Any => CertificateNames::Any,
@@ -212,7 +219,7 @@ impl Access {
 
     fn builder(&self, cluster: &str) -> Result<NodeBuilder, Failure> {
         self.contacts()?;
-        let mut config = Config::default();
+        let mut config = self.settings.preset().map_err(invalid)?.unwrap_or_default();
         let connection = &mut config.connection;
         for limit in [&mut config.connect_timeout, &mut connection.handshake_timeout, &mut connection.hello_timeout] {
             *limit = self.timeout.max(*limit);
@@ -260,8 +267,13 @@ impl Access {
 
     /// Returns the nodes to connect to.
     pub(crate) fn contacts(&self) -> Result<&[Contact], Failure> {
+        if !self.contacts.is_empty() {
+            return Ok(&self.contacts);
+        }
         let missing = "no node given: use --node HOST:PORT, or set DISTRIBUTE_NODE";
-        if self.contacts.is_empty() { Err(Failure::Failed(USAGE, missing.to_owned())) } else { Ok(&self.contacts) }
+        let has_credentials = self.is_cookie_given() || self.settings.has_certificate() || self.pki.cert.is_some();
+        let hint = if has_credentials || self.guest.is_some() { String::new() } else { format!("; {}", help::ACCESS) };
+        Err(Failure::Failed(USAGE, format!("{missing}{hint}")))
     }
 }
 

@@ -91,7 +91,7 @@ fn issue(options: New, access: &Access, output: &Output) -> Result<(), Failure> 
         builder = builder.inspect();
     }
     let credential = builder.issue(&access.cookie()?).map_err(invalid)?;
-    if !access.has_cookie_option {
+    if !access.has_cookie_option() {
         eprintln!("warning: signed with the cookie of the cluster; if the gates have another, pass --cookie-file");
     }
     if let Some(doubt) = names::doubt(credential.name()) {

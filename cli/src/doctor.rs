@@ -56,13 +56,22 @@ async fn connect(access: &Access, findings: &mut BTreeSet<Finding>) -> Result<Op
     }
     let node = access.start_node(&access.cluster).await?;
     let mut cluster: Option<Cluster> = None;
+    let mut faults = BTreeSet::new();
     for contact in access.contacts()? {
         match (access.connect(&node, contact).await, &cluster) {
             (Ok(_), Some(first)) if !first.is_contact_draining().await => {}
             (Ok(name), _) => cluster = Some(Cluster::new(node.clone(), name, access.timeout)),
-            (Err(error), _) => drop(findings.insert(unreachable(access, contact, &error).await)),
+            (Err(error), _) => drop(faults.insert(unreachable(access, contact, &error).await)),
+        }
+        // The settings of a node may have addresses that work only from other hosts.
+        if access.has_derived_contacts
+            && let Some(found) = &cluster
+            && !found.is_contact_draining().await
+        {
+            return Ok(cluster);
         }
     }
+    findings.append(&mut faults);
     Ok(cluster)
 }
 

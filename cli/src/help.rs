@@ -271,6 +271,25 @@ tunnel. It then needs no UDP, and does not look up the hosts of the members. The
 that URL must call `listen_for_tunnels`, for which a loopback address is enough if you use
 `kubectl port-forward` or `ssh -L`.";
 
+pub(crate) const OPTION_NODE_FILE: &str = "\
+Node file with the addresses and credentials of the cluster. [env: DISTRIBUTE_NODE_FILE]
+
+The tool also reads the variables of `Node::from_env`, which override the lines of the
+file. Without --node, it connects to the node of these settings, or else to its seeds.
+
+It uses their cookie. It uses their name and certificate only if their role is `tool`, as
+in the file from `distribute node new --tool`.";
+
+/// The end of each error about missing credentials.
+pub(crate) const ACCESS: &str = "\
+pass the node file of a member with --node-file, or its cookie with --cookie-file. With certificates, the tool needs a \
+file of its own: `distribute node new admin@tool --authority DIR --join HOST --tool --out admin.node`";
+
+pub(crate) const OWN_CERTIFICATE: &str = "\
+these settings have the certificate of a member, and the tool would replace that member in the cluster. Create a file \
+for the tool with `distribute node new admin@tool --authority DIR --join HOST --tool --out admin.node`, and pass it with \
+--node-file. With another PKI, pass --ca, --cert, --key and --name";
+
 pub(crate) const OPTION_GUEST: &str = "\
 File with the credential of a guest that may inspect. It replaces the cookie, and --node
 is then a gate.
@@ -280,7 +299,7 @@ A guest cannot read values or change the cluster, so the tool rejects `call`, `k
 `force-leave`.";
 
 pub(crate) const OPTION_CA: &str = "\
-PEM file with the trusted authorities.
+PEM file with the trusted authorities. [env: DISTRIBUTE_CA]
 
 A PKI needs all of --ca, --cert, --key and --name. Add --cookie-file if the members also
 require a cookie. The tool applies only the revocation lists that are in the files of --ca
@@ -294,6 +313,7 @@ have to exist. If the members have an allow list, it must contain the name.";
 
 pub(crate) const OPTION_CERT_NAMES: &str = "\
 How certificates name their nodes: `Identity::certificate_names` of the members.
+[env: DISTRIBUTE_CERT_NAMES]
 
 `any` needs a cookie. With `host` and no cookie, a certificate proves only a host, so an
 address in --node must have the host that is in the name of the node. For a tunnel, add

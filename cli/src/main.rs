@@ -256,6 +256,11 @@ enum Command {
 }
 
 impl Command {
+    /// The other commands must work while the settings in the environment are incomplete.
+    fn needs_settings(&self) -> bool {
+        !matches!(self, Self::Completions { .. } | Self::Cookie(change::CookieCommand::New { .. }))
+    }
+
     /// Returns whether the command changes the cluster or reads values, which a guest cannot.
     fn needs_member(&self) -> bool {
         matches!(
@@ -279,9 +284,13 @@ async fn main() -> ExitCode {
     let matches = Arguments::command().get_matches();
     let Arguments { mut access, json, command } =
         Arguments::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
-    access.prefer_options(&matches);
     let output = Output { json };
-    match run(access, command, &output).await {
+    let completed = if command.needs_settings() { access.complete(&matches) } else { Ok(()) };
+    let done = match completed {
+        Ok(()) => run(access, command, &output).await,
+        failed => failed,
+    };
+    match done {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => failure.report(),
     }

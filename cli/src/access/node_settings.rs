@@ -1,0 +1,96 @@
+//! The settings that the tool shares with nodes: their variables, and node files. Options take precedence over both.
+
+use std::ffi::OsString;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+
+use clap::ArgMatches;
+use clap::parser::ValueSource;
+use distribute::__companion::{Setting, Settings};
+use distribute::error::SettingsError;
+use distribute::trust::CertificateNames;
+
+use super::{Access, Names, invalid, trimmed};
+use crate::contact::Contact;
+use crate::output::Failure;
+
+impl Access {
+    /// Fills the options that the command line lacks.
+    pub(crate) fn complete(&mut self, matches: &ArgMatches) -> Result<(), Failure> {
+        let is_option = |id| matches.value_source(id) == Some(ValueSource::CommandLine);
+        if (is_option("cookie_file") || is_option("node_file")) && !is_option("guest") {
+            self.guest = None;
+        }
+        self.settings = Settings::read(self.node_file.as_deref(), &mut self.variables()).map_err(invalid)?;
+        let settings = &self.settings;
+        self.shared_secrets = settings.flag(Setting::SharedSecrets).map_err(invalid)?.unwrap_or(false);
+        if !is_option("cluster")
+            && let Some(cluster) = settings.cluster().map_err(invalid)?
+        {
+            self.cluster = cluster;
+        }
+        if !is_option("cert_names") {
+            self.pki.cert_names = match settings.certificate_names().map_err(invalid)? {
+                CertificateNames::Host => Names::Host,
+                CertificateNames::Any => Names::Any,
+                _ => Names::Uri,
+            };
+        }
+        if self.pki.ca.is_none() {
+            self.pki.ca = settings.path(Setting::Ca).map_err(invalid)?;
+        }
+        if self.pki.name.is_none() && self.is_tool()? {
+            self.pki.name = settings.name().map_err(invalid)?;
+        }
+        // A guest needs a gate, which the settings of a member do not name.
+        if self.contacts.is_empty() && self.guest.is_none() {
+            self.contacts = contacts(settings).map_err(invalid)?;
+            self.has_derived_contacts = true;
+        }
+        Ok(())
+    }
+
+    /// Returns whether the name and the certificate in the settings are meant for the tool, and not for a member.
+    pub(super) fn is_tool(&self) -> Result<bool, Failure> {
+        Ok(self.settings.roles().map_err(invalid)?.is_tool)
+    }
+
+    fn variables(&self) -> impl Iterator<Item = (OsString, OsString)> + use<> {
+        // A node rejects two cookies, but the tool prefers the file.
+        let cookie_file = std::env::var_os(Setting::CookieFile.name()).unwrap_or_default();
+        let has_cookie_file = !trimmed(&cookie_file.to_string_lossy()).is_empty();
+        let variables = std::env::vars_os().filter(move |(name, _)| !has_cookie_file || name != Setting::Cookie.name());
+        variables.chain(self.shared_secrets.then(|| (Setting::SharedSecrets.name().into(), "true".into())))
+    }
+}
+
+/// Returns the node itself if it accepts connections, and then its seeds.
+fn contacts(settings: &Settings) -> Result<Vec<Contact>, SettingsError> {
+    let tunnels = settings.tunnels()?;
+    if !tunnels.is_empty() {
+        return Ok(tunnels.into_iter().map(Contact::Tunnel).collect());
+    }
+    let roles = settings.roles()?;
+    let mut contacts = Vec::new();
+    if let Some(name) = settings.name()?.filter(|_| !roles.is_outbound_only && !roles.is_tool) {
+        contacts.extend((name.port() != 0).then(|| Contact::from(&name)));
+        // A host may not reach its own forwarded port.
+        contacts.extend(settings.bind(&name)?.filter(|address| address.port() != 0).map(on_this_host));
+        contacts.extend(settings.advertised(&name)?.into_iter().map(Contact::from));
+    }
+    for seed in settings.seeds()?.into_iter().chain(settings.dns_names()?) {
+        let seed = Contact::parse(&seed).map_err(|error| settings.invalid(Setting::Seeds, error))?;
+        if !contacts.iter().any(|contact| contact.host_and_port() == seed.host_and_port()) {
+            contacts.push(seed);
+        }
+    }
+    Ok(contacts)
+}
+
+fn on_this_host(bound: SocketAddr) -> Contact {
+    let ip = match bound.ip() {
+        IpAddr::V4(ip) if ip.is_unspecified() => Ipv4Addr::LOCALHOST.into(),
+        IpAddr::V6(ip) if ip.is_unspecified() => Ipv6Addr::LOCALHOST.into(),
+        ip => ip,
+    };
+    SocketAddr::new(ip, bound.port()).into()
+}
