@@ -25,16 +25,24 @@ metrics_are_documented() {
 }
 check "metrics of grafana.json" metrics_are_documented
 
-# The manifest contains every setting of the gateway, except for `BIND_ADDRESS`: no single value suits all kernels.
+# The manifest contains each of the gateway's own variables.
 settings_are_set() {
     local name names
     names=$(grep -ohE 'settings::[a-z]+(::<[A-Za-z]+>)?\("[A-Z_]+"' ../examples/gateway/src/*.rs | grep -oE '[A-Z_]{3,}') || return 1
     for name in $names; do
-        [ "$name" != BIND_ADDRESS ] || continue
         grep -q "name: $name\$" kubernetes.yaml || { echo "kubernetes.yaml does not set $name"; return 1; }
     done
 }
 check "settings of kubernetes.yaml" settings_are_set
+
+# A node only warns of a misspelled variable.
+settings_exist() {
+    local name
+    for name in $(grep -rohE 'DISTRIBUTE_[A-Z0-9_]+' . | sort -u); do
+        grep -q "\"$name\"" ../src/api/node/settings/names.rs || { echo "$name is no setting"; return 1; }
+    done
+}
+check "names of the settings" settings_exist
 
 # `systemd-analyze` accepts all that its own version knows. Ubuntu 22.04 has systemd 249, which lacks these specifiers.
 unit_suits_systemd_249() { ! grep -E '^[^#]*%[dDqyY]' gateway.service; }

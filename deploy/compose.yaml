@@ -13,9 +13,9 @@ x-node: &node
     interval: 5s
 
 x-environment: &environment
-  SEEDS: node1,node2,node3
+  DISTRIBUTE_SEEDS: node1,node2,node3
   # A majority, so that two nodes become ready without the third.
-  NODES: "2"
+  DISTRIBUTE_BOOTSTRAP_EXPECT: "2"
   VOTERS: shop@node1,shop@node2,shop@node3
   VOTE_DIR: /var/lib/gateway
   # Remove this line after the first start. A node that has lost its volume then does not start.
@@ -26,19 +26,19 @@ services:
   node1:
     <<: *node
     hostname: node1
-    environment: { <<: *environment, NODE_NAME: shop@node1 }
+    environment: { <<: *environment, DISTRIBUTE_NODE_NAME: shop@node1 }
     volumes: ["cluster:/home/gateway", "votes1:/var/lib/gateway"]
     ports: ["127.0.0.1:8081:8080"]
   node2:
     <<: *node
     hostname: node2
-    environment: { <<: *environment, NODE_NAME: shop@node2 }
+    environment: { <<: *environment, DISTRIBUTE_NODE_NAME: shop@node2 }
     volumes: ["cluster:/home/gateway", "votes2:/var/lib/gateway"]
     ports: ["127.0.0.1:8082:8080"]
   node3:
     <<: *node
     hostname: node3
-    environment: { <<: *environment, NODE_NAME: shop@node3 }
+    environment: { <<: *environment, DISTRIBUTE_NODE_NAME: shop@node3 }
     volumes: ["cluster:/home/gateway", "votes3:/var/lib/gateway"]
     ports: ["127.0.0.1:8083:8080"]
 

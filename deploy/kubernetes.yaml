@@ -96,12 +96,12 @@ spec:
               value: gateway-nodes.$(NAMESPACE).svc
             # Voters need names that stay the same. The IP address of a pod changes with each update.
             # With a DNS name, the node binds all addresses of the pod, of the IP versions that its kernel has.
-            - name: NODE_NAME
+            - name: DISTRIBUTE_NODE_NAME
               value: shop@$(POD_NAME).$(DOMAIN)
-            - name: SEEDS
+            - name: DISTRIBUTE_DNS
               value: gateway-nodes
             # A majority of the replicas, so that they become ready while one is missing.
-            - name: NODES
+            - name: DISTRIBUTE_BOOTSTRAP_EXPECT
               value: "2"
             - name: VOTERS
               value: shop@gateway-0.$(DOMAIN),shop@gateway-1.$(DOMAIN),shop@gateway-2.$(DOMAIN)
@@ -117,12 +117,15 @@ spec:
                   key: NEW_VOTER
                   optional: true
             # Memory that other nodes can fill. The limit of the container must also cover the application.
-            - name: MEMORY_BUDGET_MIB
+            - name: DISTRIBUTE_MEMORY_BUDGET_MIB
               value: "256"
-            - name: COOKIE_FILE
+            - name: DISTRIBUTE_COOKIE_FILE
               value: /run/secrets/gateway/cookie
+            # With `fsGroup`, the group can read the secret.
+            - name: DISTRIBUTE_SHARED_SECRETS
+              value: "true"
             # For the tool: `kubectl port-forward gateway-0 4370`, then `distribute --node ws://localhost:4370 top`.
-            - name: TUNNEL_ADDRESS
+            - name: DISTRIBUTE_LISTEN_FOR_TUNNELS
               value: 127.0.0.1:4370
             - name: HTTP_ADDRESS
               value: "[::]:8080"

@@ -15,6 +15,8 @@
 //!     in four terminals; type a line into a client, and end it with Ctrl-D
 //! ```
 //!
+//! On other hosts, set `DISTRIBUTE_NODE_FILE` to a node file. It replaces the name, the cookie and the seeds.
+//!
 //! Stop the server that has printed `opened the room`, and the clients open the room on the other one. Its history is
 //! lost, because it was in the memory of the actor. Make the room an entity if the history must survive.
 //!
@@ -143,6 +145,9 @@ async fn talk(node: &Node, room: &str, nick: &str, input: &mut mpsc::Receiver<St
 }
 
 fn builder(name: &str) -> Result<NodeBuilder, Error> {
+    if std::env::var_os("DISTRIBUTE_NODE_FILE").is_some() {
+        return Ok(Node::from_env()?);
+    }
     let builder = Node::member(name, Cookie::load_or_generate("cluster.cookie")?);
     Ok(SEEDS.into_iter().fold(builder, NodeBuilder::join))
 }
@@ -152,8 +157,7 @@ async fn main() -> AnyResult<()> {
     match &std::env::args().skip(1).collect::<Vec<_>>()[..] {
         [role, name] if role == "server" => {
             let node = start_server(builder(name)?).await?;
-            tokio::signal::ctrl_c().await?;
-            node.shutdown().await;
+            node.run_until_signal().await?;
         }
         [role, nick, room] if role == "client" => {
             let node = builder(&format!("{nick}@127.0.0.1:0"))?.client().start().await?;

@@ -76,7 +76,7 @@ async fn run(mut arguments: Arguments) -> Result<()> {
     }
     let is_script = arguments.contains("--script");
     let votes: Option<PathBuf> = arguments.opt_value_from_os_str("--votes", |path| Ok::<_, String>(path.into()))?;
-    let options = NodeOptions::take(&mut arguments)?.ok_or("--name is required; see --help")?;
+    let options = NodeOptions::take(&mut arguments)?.ok_or("--name or --node-file is required; see --help")?;
     common::finish(arguments)?;
 
     let mut builder = options.builder()?;

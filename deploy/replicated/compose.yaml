@@ -27,19 +27,19 @@ services:
   node1:
     <<: *node
     hostname: node1
-    environment: { <<: *environment, NODE_NAME: auction@node1 }
+    environment: { <<: *environment, DISTRIBUTE_NODE_NAME: auction@node1 }
     volumes: ["cluster:/home/replicated-auction", "store1:/var/lib/replicated-auction"]
     ports: ["127.0.0.1:8081:8080"]
   node2:
     <<: *node
     hostname: node2
-    environment: { <<: *environment, NODE_NAME: auction@node2 }
+    environment: { <<: *environment, DISTRIBUTE_NODE_NAME: auction@node2 }
     volumes: ["cluster:/home/replicated-auction", "store2:/var/lib/replicated-auction"]
     ports: ["127.0.0.1:8082:8080"]
   node3:
     <<: *node
     hostname: node3
-    environment: { <<: *environment, NODE_NAME: auction@node3 }
+    environment: { <<: *environment, DISTRIBUTE_NODE_NAME: auction@node3 }
     volumes: ["cluster:/home/replicated-auction", "store3:/var/lib/replicated-auction"]
     ports: ["127.0.0.1:8083:8080"]
 

@@ -73,7 +73,7 @@ spec:
                   fieldPath: metadata.namespace
             - name: DOMAIN
               value: auction-nodes.$(NAMESPACE).svc
-            - name: NODE_NAME
+            - name: DISTRIBUTE_NODE_NAME
               value: auction@$(POD_NAME).$(DOMAIN)
             - name: VOTERS
               value: auction@auction-0.$(DOMAIN),auction@auction-1.$(DOMAIN),auction@auction-2.$(DOMAIN)
@@ -86,8 +86,11 @@ spec:
                   name: auction-first-start
                   key: FIRST_START
                   optional: true
-            - name: COOKIE_FILE
+            - name: DISTRIBUTE_COOKIE_FILE
               value: /run/secrets/auction/cookie
+            # With `fsGroup`, the group can read the secret.
+            - name: DISTRIBUTE_SHARED_SECRETS
+              value: "true"
             - name: HTTP_ADDRESS
               value: 0.0.0.0:8080
           resources:

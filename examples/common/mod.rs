@@ -1,23 +1,25 @@
 //! Shared code of the examples: command-line options of a node, and child processes that run the same program.
 #![allow(dead_code, reason = "each example uses a part")]
 
+mod options;
+
 use std::error::Error;
 use std::ffi::OsString;
 use std::io::{BufRead, Write};
-use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::{ExitCode, Stdio};
 use std::time::Duration;
 
+use distribute::Node;
 use distribute::node::NodeBuilder;
-use distribute::trust::CertificateNames;
-use distribute::{Config, Cookie, Identity, Node};
 use pico_args::Arguments;
 use tempfile::TempDir;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 use tokio::sync::mpsc;
 use tracing_subscriber::filter::Targets;
+
+pub(crate) use self::options::NodeOptions;
 
 pub(crate) type Result<T, E = Box<dyn Error + Send + Sync>> = std::result::Result<T, E>;
 
@@ -54,7 +56,7 @@ pub(crate) async fn main<T>(
         if std::env::args_os().len() == 1 {
             return demo().await;
         }
-        let options = NodeOptions::take(&mut arguments)?.ok_or("--name is required; see --help")?;
+        let options = NodeOptions::take(&mut arguments)?.ok_or("--name or --node-file is required; see --help")?;
         let more = parse(&mut arguments)?;
         finish(arguments)?;
         node(options.builder()?, more).await
@@ -79,115 +81,6 @@ pub(crate) fn exit_code(outcome: Result<()>) -> ExitCode {
 pub(crate) fn explain(error: &(dyn Error + 'static)) -> String {
     let causes = std::iter::successors(Some(error), |&error| error.source());
     causes.map(ToString::to_string).collect::<Vec<_>>().join(": ")
-}
-
-/// Address, identity and seeds of a node, from the command line.
-pub(crate) struct NodeOptions {
-    name: String,
-    cookie_file: Option<PathBuf>,
-    pki: Option<PathBuf>,
-    join: Vec<String>,
-    cluster: Option<String>,
-    bind: Option<SocketAddr>,
-    is_outbound_only: bool,
-    tunnels: Vec<String>,
-    tunnel_listener: Option<SocketAddr>,
-    config: Config,
-}
-
-impl NodeOptions {
-    /// Description of the options, for `--help`.
-    pub(crate) const HELP: &str = "\
-  --name NAME          name of the node: local@host:port. Other nodes dial this address. The default port is 4370
-  --cookie-file FILE   file with the cookie of the cluster. The first node creates it; copy it to the other hosts
-  --pki DIR            directory with certificates, instead of a cookie or in addition: see the example `certs`
-  --join SEED          name or host:port of a member. May be repeated. Without it, the node starts a new cluster
-  --cluster NAME       name of the cluster, the same on all nodes
-  --bind ADDRESS       address and port to bind, if they differ from those in the name
-  --outbound-only      other nodes cannot dial this node, for example because it is behind a NAT
-  --tunnel URL         ws:// or wss:// URL of a tunnel server, to join from a network without UDP. May be repeated
-  --listen-for-tunnels ADDRESS  address and TCP port at which this node is a tunnel server
-  --preset NAME        timeouts for the network: lan, wan or local";
-
-    /// Removes these options from the command line. Returns `None` if there is no `--name`.
-    pub(crate) fn take(arguments: &mut Arguments) -> Result<Option<Self>> {
-        let Some(name) = arguments.opt_value_from_str("--name")? else { return Ok(None) };
-        let preset: Option<String> = arguments.opt_value_from_str("--preset")?;
-        let config = match preset.as_deref().unwrap_or("lan") {
-            "lan" => Config::lan(),
-            "wan" => Config::wan(),
-            "local" => Config::local(),
-            other => return Err(format!("unknown preset {other}; see --help").into()),
-        };
-        Ok(Some(Self {
-            name,
-            cookie_file: path(arguments, "--cookie-file")?,
-            pki: path(arguments, "--pki")?,
-            join: arguments.values_from_str("--join")?,
-            cluster: arguments.opt_value_from_str("--cluster")?,
-            bind: arguments.opt_value_from_str("--bind")?,
-            is_outbound_only: arguments.contains("--outbound-only"),
-            tunnels: arguments.values_from_str("--tunnel")?,
-            tunnel_listener: arguments.opt_value_from_str("--listen-for-tunnels")?,
-            config,
-        }))
-    }
-
-    /// Returns the name from the command line.
-    pub(crate) fn name(&self) -> &str {
-        &self.name
-    }
-
-    /// Loads the cookie, the certificates, or both.
-    fn identity(&self) -> Result<Identity> {
-        let cookie = match &self.cookie_file {
-            None => None,
-            // A joining node needs the cookie of the cluster. A new one would be rejected.
-            Some(file) if self.join.is_empty() && self.tunnels.is_empty() => Some(Cookie::load_or_generate(file)?),
-            Some(file) => Some(Cookie::load(file)?),
-        };
-        let certificates = self.pki.as_ref().map(|directory| {
-            let own = self.name.replace(':', "_");
-            let [certificate, key] = ["pem", "key"].map(|end| directory.join(format!("{own}.{end}")));
-            Identity::from_pem(directory.join("ca.pem"), certificate, key)
-        });
-        match (certificates.transpose()?, cookie) {
-            (None, None) => Err("--cookie-file or --pki is required; see --help".into()),
-            (None, Some(cookie)) => Ok(cookie.into()),
-            (Some(certificates), None) => Ok(certificates.certificate_names(CertificateNames::Uri)),
-            (Some(certificates), Some(cookie)) => {
-                Ok(certificates.certificate_names(CertificateNames::Uri).with_cookie(cookie))
-            }
-        }
-    }
-
-    /// Returns a builder with these options.
-    pub(crate) fn builder(&self) -> Result<NodeBuilder> {
-        let mut builder = Node::member(&self.name, self.identity()?).config(self.config.clone());
-        for name in &self.join {
-            builder = builder.join(name);
-        }
-        if let Some(cluster) = &self.cluster {
-            builder = builder.cluster(cluster);
-        }
-        if let Some(address) = self.bind {
-            builder = builder.bind(address);
-        }
-        if self.is_outbound_only {
-            builder = builder.outbound_only();
-        }
-        for url in &self.tunnels {
-            builder = builder.tunnel(url);
-        }
-        if let Some(address) = self.tunnel_listener {
-            builder = builder.listen_for_tunnels(address);
-        }
-        Ok(builder)
-    }
-}
-
-fn path(arguments: &mut Arguments, option: &'static str) -> Result<Option<PathBuf>> {
-    Ok(arguments.opt_value_from_os_str(option, |path| Ok::<_, String>(path.into()))?)
 }
 
 /// Returns the log filter in `RUST_LOG`, or the default.

@@ -1,17 +1,4 @@
-//! The events that stop a process of the examples with a page.
-
-pub(crate) fn signal() -> std::io::Result<impl Future<Output = ()>> {
-    #[cfg(unix)]
-    let mut terminate = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::terminate())?;
-    #[cfg(not(unix))]
-    let mut terminate = tokio::signal::windows::ctrl_close()?;
-    Ok(async move {
-        tokio::select! {
-            _ = terminate.recv() => {}
-            _ = tokio::signal::ctrl_c() => {}
-        }
-    })
-}
+//! The end of a child process, whose parent closes its input.
 
 /// Reads in a thread, because the runtime would wait for a read of its own.
 pub(crate) async fn end_of_input() {

@@ -25,8 +25,8 @@ export OTEL_EXPORTER_OTLP_ENDPOINT=http://127.0.0.1:$(head -n 1 "$work/collector
 # gateway WORD HOST SETTING...: starts a gateway.
 gateway() {
     : >"$work/$1.log"
-    (cd "$work" && exec env NODE_NAME="shop@$2" SEEDS=127.0.1.1,127.0.1.2,127.0.1.3 NODES=2 HTTP_ADDRESS="$2:8080" \
-        "${@:3}" "$program") >"$work/$1.log" 2>&1 &
+    (cd "$work" && exec env DISTRIBUTE_NODE_NAME="shop@$2" DISTRIBUTE_SEEDS=127.0.1.1,127.0.1.2,127.0.1.3 \
+        DISTRIBUTE_BOOTSTRAP_EXPECT=2 HTTP_ADDRESS="$2:8080" "${@:3}" "$program") >"$work/$1.log" 2>&1 &
     pid[$1]=$!
     host[$1]=$2
 }
@@ -42,21 +42,22 @@ responds a "$readiness" 503 || fail "a is ready without the others"
 ! is_healthy a || fail "a passes the health check without the others"
 say "a is alive, and not ready without the others."
 
-gateway b 127.0.1.2 COOKIE_FILE="$work/cluster.cookie"
+gateway b 127.0.1.2 DISTRIBUTE_COOKIE_FILE="$work/cluster.cookie"
 # c exports its spans only when it ends.
-gateway c 127.0.1.3 COOKIE_FILE="$work/cluster.cookie" OTEL_BSP_SCHEDULE_DELAY=3600000
+echo DISTRIBUTE_COOKIE_FILE=cluster.cookie >"$work/c.node"
+gateway c 127.0.1.3 DISTRIBUTE_NODE_FILE="$work/c.node" OTEL_BSP_SCHEDULE_DELAY=3600000
 for node in a b c; do within 20 "$node is ready" responds "$node" "$readiness" 200; done
 is_healthy a || fail "a does not pass the health check"
 say "All three are ready."
 
-# Values as an editor may leave them in a file of variables.
+# The aliases, with values as an editor may leave them in a file of variables.
 gateway d 127.0.1.4 NODE_NAME=$'\xef\xbb\xbf"shop@127.0.1.4"\r' SEEDS=$'shop@127.0.1.1, 127.0.1.2\r' NODES="'2' " \
     COOKIE_FILE="\"$work/cluster.cookie\""
 within 20 "d is ready" responds d "$readiness" 200
 said d 'node=shop@127.0.1.4:4370' || fail "d has another name"
 kill -TERM "${pid[d]}"
 wait "${pid[d]}" || fail "d ended with $?"
-for setting in NODE_NAME= NODES=three SEEDS=a:b COOKIE_FILE= HTTP_ADDRESS=$'\xff' VOTERS=shop; do
+for setting in NODE_NAME= NODES=three SEEDS=a:b COOKIE_FILE= HTTP_ADDRESS=$'\xff' VOTERS=shop DISTRIBUTE_BIND=any; do
     gateway d 127.0.1.4 "$setting"
     within 20 "d rejects $setting" said d "error: ${setting%%=*}: "
     ! wait "${pid[d]}" || fail "d ended without an error"

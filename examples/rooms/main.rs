@@ -23,6 +23,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
+use distribute::node::stop_signal;
 use distribute::{Message, Node, NodeName};
 use distribute_entities::{Entities, PostgresStore, RemoteStore, SqliteStore, entity};
 use pico_args::Arguments;
@@ -87,11 +88,12 @@ async fn run() -> Result<()> {
         return Err("a node needs one of --postgres, --sqlite, --remote, --serve and --post; see --help".into());
     };
 
+    let signal = stop_signal()?;
     let node = options.builder()?.start().await?;
     say!("node {}", node.name());
     let done = tokio::select! {
         done = play(&node, role) => done,
-        signalled = stop_signal() => signalled,
+        () = signal => Ok(()),
     };
     node.shutdown().await; // moves the rooms to the other hosts
     done
@@ -123,15 +125,4 @@ async fn play(node: &Node, role: &Role) -> Result<()> {
     let mut input = common::input();
     while input.recv().await.is_some() {}
     Ok(())
-}
-
-async fn stop_signal() -> Result<()> {
-    #[cfg(unix)]
-    let mut terminate = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::terminate())?;
-    #[cfg(not(unix))]
-    let mut terminate = tokio::signal::windows::ctrl_close()?;
-    tokio::select! {
-        _ = terminate.recv() => Ok(()),
-        interrupted = tokio::signal::ctrl_c() => Ok(interrupted?),
-    }
 }

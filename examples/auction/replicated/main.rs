@@ -3,11 +3,11 @@
 //!
 //! Environment variables:
 //!
-//! - `NODE_NAME`: runs only this node, until SIGTERM.
+//! - `DISTRIBUTE_NODE_NAME` or `DISTRIBUTE_NODE_FILE`: runs only this node until SIGTERM, with the settings of `Node::from_env`.
 //! - `VOTERS`: names, separated by commas. The default has `a`, `b` and `c` on the ports 4371 to 4373 of 127.0.0.1.
 //! - `FIRST_START`: `true` lets the node create an empty store.
 //! - `HTTP_ADDRESS`: the default is `127.0.0.1:8081`. Further processes take the next ports, unless the port is 0.
-//! - `STORE_FILE` and `COOKIE_FILE`: by default, both are created below `DATA_DIR`, which is `replicated-auction-data`.
+//! - `STORE_FILE`: by default, it and the cookie are created below `DATA_DIR`, which is `replicated-auction-data`.
 
 #[path = "../src/auction.rs"]
 mod auction;
@@ -23,7 +23,8 @@ use std::path::PathBuf;
 use std::process::{ExitCode, Stdio};
 
 use axum::BoxError;
-use distribute::{Cookie, Node, NodeName};
+use distribute::NodeName;
+use distribute::node::stop_signal;
 use distribute_entities::{Entities, ReplicatedStore};
 use futures_util::FutureExt;
 use tokio::net::TcpListener;
@@ -74,28 +75,23 @@ async fn run() -> Result<(), BoxError> {
     }
     let data = settings::path("DATA_DIR")?.unwrap_or_else(|| "replicated-auction-data".into());
     let site = Site { voters, data, address: settings::value("HTTP_ADDRESS", "127.0.0.1:8081")? };
-    match settings::optional("NODE_NAME")? {
-        Some(name) => serve(&name, &site).await,
-        None => start_voters(&site).await,
-    }
+    if settings::has_node() { serve(&site).await } else { start_voters(&site).await }
 }
 
-async fn serve(name: &NodeName, site: &Site) -> Result<(), BoxError> {
+async fn serve(site: &Site) -> Result<(), BoxError> {
+    let mut stop = stop_signal()?.boxed();
     let listener = TcpListener::bind(site.address).await.map_err(|error| settings::invalid("HTTP_ADDRESS", &error))?;
     let is_first_start = settings::value("FIRST_START", "false")?;
+    let mut builder = settings::node(|| Ok(directory(site.data.clone())?.join("cookie")))?;
+    for voter in &site.voters {
+        builder = builder.join(voter);
+    }
+    let node = builder.bootstrap_expect(site.voters.len() / 2 + 1).start().await?;
+    let name = node.name();
     let path = match settings::path("STORE_FILE")? {
         Some(path) => path,
         None => directory(site.data.join(name.local()))?.join("auctions.db"),
     };
-    let cookie = match settings::path("COOKIE_FILE")? {
-        Some(path) => Cookie::load_shared(path)?,
-        None => Cookie::load_or_generate(directory(site.data.clone())?.join("cookie"))?,
-    };
-    let mut builder = Node::member(name, cookie).bootstrap_expect(site.voters.len() / 2 + 1);
-    for voter in &site.voters {
-        builder = builder.join(voter);
-    }
-    let node = builder.start().await?;
 
     let start = async {
         let store = match is_first_start {
@@ -105,7 +101,7 @@ async fn serve(name: &NodeName, site: &Site) -> Result<(), BoxError> {
         Entities::<auction::Auction>::new(&node).host(store.clone()).show_state().wait_for_store().await?;
         Ok::<_, BoxError>(store)
     };
-    let mut stop = stop::signal()?.boxed();
+    stop = futures_util::future::select(stop, node.stopped().boxed()).map(drop).boxed();
     if std::env::args_os().any(|argument| argument == CHILD) {
         stop = futures_util::future::select(stop, stop::end_of_input().boxed()).map(drop).boxed();
     }
@@ -118,7 +114,7 @@ async fn serve(name: &NodeName, site: &Site) -> Result<(), BoxError> {
         () = &mut stop => {}
     }
     node.shutdown().await; // hands over the auctions and the leadership of the store
-    Ok(())
+    Ok(node.stopped().await?)
 }
 
 fn directory(path: PathBuf) -> Result<PathBuf, String> {
@@ -127,13 +123,13 @@ fn directory(path: PathBuf) -> Result<PathBuf, String> {
 }
 
 async fn start_voters(site: &Site) -> Result<(), BoxError> {
-    let stop = stop::signal()?;
-    let is_first_start = settings::optional("FIRST_START")?.unwrap_or_else(|| !site.data.exists());
+    let stop = stop_signal()?;
+    let is_first_start: bool = settings::value("FIRST_START", if site.data.exists() { "false" } else { "true" })?;
     let mut address = site.address;
     let mut children = Vec::new();
     for name in &site.voters {
         let mut command = Command::new(std::env::current_exe()?);
-        command.env("NODE_NAME", name.as_str()).env("HTTP_ADDRESS", address.to_string());
+        command.env("DISTRIBUTE_NODE_NAME", name.as_str()).env("HTTP_ADDRESS", address.to_string());
         command.env("FIRST_START", is_first_start.to_string());
         children.push(command.arg(CHILD).stdin(Stdio::piped()).spawn()?);
         if address.port() != 0 {

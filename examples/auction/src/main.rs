@@ -3,6 +3,8 @@
 
 mod auction;
 mod http;
+#[path = "../../common/options.rs"]
+mod options;
 #[path = "../../common/stop.rs"]
 mod stop;
 
@@ -11,7 +13,7 @@ use std::path::PathBuf;
 use std::process::{ExitCode, Stdio};
 
 use axum::BoxError;
-use distribute::{Cookie, Node};
+use distribute::node::stop_signal;
 use distribute_entities::{Entities, SqliteStore};
 use futures_util::FutureExt;
 use tokio::io::{AsyncBufReadExt, BufReader};
@@ -19,17 +21,17 @@ use tokio::net::TcpListener;
 use tokio::process::Command;
 use tracing_subscriber::filter::LevelFilter;
 
+use crate::options::NodeOptions;
+
 const HELP: &str = "options:
   --data DIRECTORY  place of the store and the cookie; default auction-data
   --port PORT       first port for HTTP on 127.0.0.1, or 0 for any; default 8081
-  --name NAME       runs one node, such as a@127.0.0.1:4370, until SIGTERM or the end of its input
-  --join SEED       name or address of a running node";
+
+These options run one node, until SIGTERM or the end of its input:";
 
 struct Options {
     data: PathBuf,
     port: u16,
-    name: Option<String>,
-    join: Option<String>,
 }
 
 #[tokio::main]
@@ -43,46 +45,49 @@ async fn main() -> ExitCode {
 async fn run() -> Result<(), BoxError> {
     let mut arguments = pico_args::Arguments::from_env();
     if arguments.contains("--help") {
-        println!("{HELP}");
+        println!("{HELP}\n  {}", NodeOptions::HELP);
         return Ok(());
     }
     let options = Options {
         data: arguments.opt_value_from_str("--data")?.unwrap_or_else(|| "auction-data".into()),
         port: arguments.opt_value_from_str("--port")?.unwrap_or(8081),
-        name: arguments.opt_value_from_str("--name")?,
-        join: arguments.opt_value_from_str("--join")?,
     };
+    let node = NodeOptions::take(&mut arguments)?;
     if let Some(unknown) = arguments.finish().first() {
-        return Err(format!("unknown argument {unknown:?}\n{HELP}").into());
+        return Err(format!("unknown argument {unknown:?}; see --help").into());
     }
     std::fs::create_dir_all(&options.data)?;
-    match &options.name {
-        Some(name) => serve(name, &options).await,
+    match node {
+        Some(node) => serve(node, &options).await,
         None => start_three(&options).await,
     }
 }
 
-async fn serve(name: &str, options: &Options) -> Result<(), BoxError> {
+async fn serve(node: NodeOptions, options: &Options) -> Result<(), BoxError> {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, options.port)).await;
     let listener = listener.map_err(|error| format!("cannot listen on port {}: {error}", options.port))?;
     let store = SqliteStore::open(options.data.join("auctions.db")).await?;
-    let mut builder = Node::member(name, Cookie::load_or_generate(options.data.join("cookie"))?);
-    if let Some(seed) = &options.join {
-        builder = builder.join(seed);
+    let mut stop = futures_util::future::select(stop_signal()?.boxed(), stop::end_of_input().boxed());
+    let node = node.or_cookie_file(&options.data.join("cookie")).builder()?.start().await?;
+    let start = async {
+        node.ready().await?;
+        Entities::<auction::Auction>::new(&node).host(store.clone()).show_state().await?;
+        Ok::<_, BoxError>(())
+    };
+    tokio::select! {
+        started = start => {
+            started?;
+            println!("{} serves http://{}", node.name(), listener.local_addr()?);
+            distribute_http::serve(listener, http::router(&node, store), stop).await;
+        }
+        _ = &mut stop => {}
     }
-    let node = builder.start().await?;
-    node.ready().await?;
-    Entities::<auction::Auction>::new(&node).host(store.clone()).show_state().await?;
-
-    let stop = futures_util::future::select(stop::signal()?.boxed(), stop::end_of_input().boxed());
-    println!("{} serves http://{}", node.name(), listener.local_addr()?);
-    distribute_http::serve(listener, http::router(&node, store), stop).await;
     node.shutdown().await; // moves the auctions to the other hosts
     Ok(())
 }
 
 async fn start_three(options: &Options) -> Result<(), BoxError> {
-    let stop = stop::signal()?;
+    let stop = stop_signal()?;
     let mut join = Vec::new();
     let mut children = Vec::new();
     for (name, number) in ["a", "b", "c"].into_iter().zip(0..) {

@@ -9,15 +9,9 @@
 //! [`prices`] contains the service. Replace it with your own, and [`http`] with your own routes.
 //! [`telemetry`] exports spans if `OTEL_EXPORTER_OTLP_ENDPOINT` is set, for example to `http://localhost:4318`.
 //!
-//! The settings are environment variables:
-//! - `NODE_NAME`: `name@host`, where other nodes reach the host. An IPv6 address needs brackets.
-//! - `BIND_ADDRESS`: local IP address and UDP port, if they differ from the name: `0.0.0.0:4370` behind a published port.
-//! - `TUNNEL_ADDRESS`: IP address and TCP port for tunnels, such as the tunnel of the tool. By default there is none.
+//! The node has the settings of `Node::from_env`. Without a name it is `shop@127.0.0.1`, and without credentials it
+//! creates `cluster.cookie` in the working directory. These variables are the gateway's own:
 //! - `HTTP_ADDRESS`: address of the HTTP server. The default is `127.0.0.1:8080`.
-//! - `COOKIE_FILE`: file with the cookie. By default, `cluster.cookie` is created in the working directory.
-//! - `SEEDS`: addresses, DNS names or node names, separated by commas. Without it, the node starts a cluster.
-//! - `NODES`: number of nodes that start a new cluster together. Use a majority, such as 2 of 3.
-//! - `MEMORY_BUDGET_MIB`: memory that other nodes can fill, at least 137. Without it, the defaults of the library apply.
 //! - `VOTERS`: names of the nodes that elect a leader, separated by commas. Without it, there is no election.
 //! - `VOTERS_VERSION`: increase it with each change of `VOTERS`. The default is 1.
 //! - `VOTE_DIR`: directory in which a voter stores its votes
@@ -33,9 +27,9 @@ use std::io;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use distribute::discovery::Seed;
 use distribute::election::{Election, Lease, Voters};
-use distribute::{Config, Cookie, Node, NodeName};
+use distribute::node::stop_signal;
+use distribute::{Node, NodeName};
 use metrics_exporter_prometheus::PrometheusBuilder;
 use tokio::net::TcpListener;
 use tokio::sync::oneshot;
@@ -83,12 +77,10 @@ async fn run() -> Result<(), Box<dyn Error>> {
     let (stop_server, server_must_stop) = oneshot::channel::<()>();
     let server = axum::serve(listener, http::router(node.clone(), election, metrics));
     let server = tokio::spawn(server.with_graceful_shutdown(async { _ = server_must_stop.await }).into_future());
-    let mut sessions = node.subscribe();
-    tokio::select! {
-        () = signal => {}
-        // The events end if the node stops by itself, because another process has started under its name.
-        () = async { while sessions.next().await.is_some() {} } => {}
-    }
+    let result = tokio::select! {
+        () = signal => Ok(()),
+        result = node.stopped() => result,
+    };
     drop(stop_server);
     // Without a limit, the server would wait for a client that never completes its request.
     if tokio::time::timeout(HTTP_STOP_TIMEOUT, server).await.is_err() {
@@ -98,51 +90,14 @@ async fn run() -> Result<(), Box<dyn Error>> {
     if let Err(error) = tokio::task::spawn_blocking(move || tracer.shutdown_with_timeout(EXPORT_TIMEOUT)).await? {
         tracing::warn!(%error, "last spans not exported");
     }
-    Ok(())
-}
-
-/// Returns a future that ends at SIGTERM or SIGINT, and on Windows at Ctrl-C or when the console closes.
-fn stop_signal() -> io::Result<impl Future<Output = ()>> {
-    #[cfg(unix)]
-    let [mut terminate, mut interrupt] = {
-        use tokio::signal::unix::{SignalKind, signal};
-        [signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?]
-    };
-    #[cfg(not(unix))]
-    let (mut terminate, mut interrupt) = (tokio::signal::windows::ctrl_close()?, tokio::signal::windows::ctrl_c()?);
-    Ok(async move {
-        tokio::select! {
-            _ = terminate.recv() => {}
-            _ = interrupt.recv() => {}
-        }
-    })
+    Ok(result?)
 }
 
 /// Starts the node, and opens the election if there are voters.
 async fn start_node() -> Result<(Node, Option<Election>), Box<dyn Error>> {
-    let cookie = match settings::path("COOKIE_FILE")? {
-        Some(path) => Cookie::load_shared(path).map_err(|error| settings::invalid("COOKIE_FILE", &error))?,
-        None => Cookie::load_or_generate("cluster.cookie")?,
-    };
-    let name: NodeName = settings::value("NODE_NAME", "shop@127.0.0.1")?;
-    let mut config = Config::default();
-    config.memory_budget = settings::optional::<usize>("MEMORY_BUDGET_MIB")?.map(|mib| mib.saturating_mul(1 << 20));
-    let mut builder = Node::builder(&name)
-        .config(config)
-        .strict_names()
-        .cookie(cookie)
-        .bootstrap_expect(settings::value("NODES", "1")?);
-    for seed in settings::list("SEEDS", str::parse::<Seed>)? {
-        builder = builder.join(seed.to_string());
-    }
-    if let Some(address) = settings::optional("BIND_ADDRESS")? {
-        builder = builder.bind(address);
-    }
-    if let Some(address) = settings::optional("TUNNEL_ADDRESS")? {
-        builder = builder.listen_for_tunnels(address);
-    }
+    let mut builder = settings::node(|| Ok("cluster.cookie".into()))?;
     let voters = settings::list("VOTERS", NodeName::parse)?;
-    if voters.contains(&name) {
+    if builder.node_name().is_some_and(|name| voters.contains(name)) {
         let directory = settings::path("VOTE_DIR")?.ok_or("a voter needs VOTE_DIR")?;
         let is_new = settings::value("NEW_VOTER", "false")?;
         builder = if is_new { builder.vote_dir(directory) } else { builder.existing_vote_dir(directory) };

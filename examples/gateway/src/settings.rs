@@ -2,9 +2,64 @@
 
 use std::env::{self, VarError};
 use std::error::Error;
+use std::ffi::OsString;
 use std::iter;
 use std::path::PathBuf;
 use std::str::FromStr;
+
+use distribute::node::NodeBuilder;
+use distribute::{Cookie, Node};
+
+/// Shorter names for some settings of the node, which take precedence. A new program does not need them.
+const ALIASES: [(&str, &str); 7] = [
+    ("NODE_NAME", "DISTRIBUTE_NODE_NAME"),
+    ("SEEDS", "DISTRIBUTE_SEEDS"),
+    ("NODES", "DISTRIBUTE_BOOTSTRAP_EXPECT"),
+    ("BIND_ADDRESS", "DISTRIBUTE_BIND"),
+    ("TUNNEL_ADDRESS", "DISTRIBUTE_LISTEN_FOR_TUNNELS"),
+    ("MEMORY_BUDGET_MIB", "DISTRIBUTE_MEMORY_BUDGET_MIB"),
+    ("COOKIE_FILE", "DISTRIBUTE_COOKIE_FILE"),
+];
+
+/// Returns whether the environment selects a node.
+pub(crate) fn has_node() -> bool {
+    is_any_set(&["NODE_NAME", "DISTRIBUTE_NODE_NAME", "DISTRIBUTE_NODE_FILE"])
+}
+
+/// Like `Node::from_env`, with the aliases, and with defaults for a try on one machine.
+pub(crate) fn node(default_cookie: impl FnOnce() -> Result<PathBuf, String>) -> Result<NodeBuilder, String> {
+    let mut defaults: Vec<(&str, OsString)> = Vec::new();
+    if !has_node() {
+        defaults.push(("DISTRIBUTE_NODE_NAME", "shop@127.0.0.1".into()));
+    }
+    if is_any_set(&["SEEDS"]) {
+        defaults.push(("DISTRIBUTE_BOOTSTRAP_EXPECT", "1".into()));
+    }
+    let credentials = [
+        "DISTRIBUTE_NODE_FILE",
+        "DISTRIBUTE_COOKIE_FILE",
+        "DISTRIBUTE_COOKIE",
+        "DISTRIBUTE_CA",
+        "DISTRIBUTE_CA_BASE64",
+    ];
+    if is_any_set(&["COOKIE_FILE"]) {
+        defaults.push(("DISTRIBUTE_SHARED_SECRETS", "true".into()));
+    } else if !is_any_set(&credentials) {
+        let path = default_cookie()?;
+        Cookie::load_or_generate(&path).map_err(|error| explain(&error))?;
+        defaults.push(("DISTRIBUTE_COOKIE_FILE", path.into()));
+    }
+    let defaults = defaults.into_iter().map(|(name, value)| (name.into(), value));
+    let aliases = ALIASES.into_iter().filter_map(|(alias, name)| Some((name.into(), env::var_os(alias)?)));
+    Node::from_settings(defaults.chain(env::vars_os()).chain(aliases)).map_err(|error| {
+        let alias = ALIASES.into_iter().find(|(alias, name)| error.name() == Some(name) && is_any_set(&[alias]));
+        alias.map_or_else(|| error.to_string(), |(alias, _)| invalid(alias, &error))
+    })
+}
+
+fn is_any_set(names: &[&str]) -> bool {
+    names.iter().any(|name| env::var_os(name).is_some())
+}
 
 /// Returns the value of a variable, or of the default if it is not set.
 pub(crate) fn value<T: FromStr<Err: Error>>(name: &str, default: &str) -> Result<T, String> {
@@ -16,10 +71,6 @@ pub(crate) fn list<T, E: Error>(name: &str, parse: fn(&str) -> Result<T, E>) -> 
     let text = text(name)?.unwrap_or_default();
     let items = text.split(',').map(str::trim).filter(|item| !item.is_empty());
     items.map(|item| parse(item).map_err(|error| invalid(name, &error))).collect()
-}
-
-pub(crate) fn optional<T: FromStr<Err: Error>>(name: &str) -> Result<Option<T>, String> {
-    text(name)?.map(|text| text.parse().map_err(|error| invalid(name, &error))).transpose()
 }
 
 pub(crate) fn path(name: &str) -> Result<Option<PathBuf>, String> {

@@ -3,18 +3,19 @@
 use std::path::Path;
 use std::process::Stdio;
 
+use distribute::node::stop_signal;
 use shops::Error;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::{Child, Command};
 
 use crate::options::Options;
-use crate::{CREDENTIAL, issue, lock, stop};
+use crate::{CREDENTIAL, issue, lock};
 
 const SHOPS: [&str; 5] = ["north/bergen", "north/oslo", "north/tromso", "south/naples", "south/rome"];
 
 pub(crate) async fn run(options: &Options) -> Result<(), Error> {
     let _lock = lock(&options.data)?;
-    let signal = stop::signal()?;
+    let signal = stop_signal()?;
     let mut children = Vec::new();
     let mut backends = options.webhook.as_ref().map(|url| format!("--webhook {url}")).unwrap_or_default();
     let mut gates = String::new();

@@ -3,6 +3,8 @@
 
 mod http;
 mod launcher;
+#[path = "../../common/options.rs"]
+mod node_options;
 mod options;
 #[path = "../../common/stop.rs"]
 mod stop;
@@ -14,7 +16,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use distribute::guest::GuestCredential;
-use distribute::node::NodeBuilder;
+use distribute::node::{NodeBuilder, stop_signal};
 use distribute::{Cookie, Node};
 use distribute_entities::{Queues, RemoteStore, SqliteStore};
 use distribute_http::{serve, webhook};
@@ -25,6 +27,7 @@ use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 use tracing_subscriber::filter::LevelFilter;
 
+use crate::node_options::NodeOptions;
 use crate::options::{BackendOptions, HELP, Options, Role};
 
 const CREDENTIAL: &str = "till.guest";
@@ -40,14 +43,14 @@ async fn main() -> ExitCode {
 
 async fn run() -> Result<(), Error> {
     let Some(options) = Options::parse()? else {
-        println!("{HELP}");
+        println!("{HELP}\n  {}", NodeOptions::HELP);
         return Ok(());
     };
     std::fs::create_dir_all(&options.data)?;
     match &options.role {
         Role::All => launcher::run(&options).await,
         Role::Backend(backend) => run_backend(backend, &options).await,
-        Role::Till => run_till(&options).await,
+        Role::Till(gates) => run_till(gates, &options).await,
         Role::Issue(shop) => issue(shop, &options.data).map(|file| println!("wrote {}", file.display())),
     }
 }
@@ -68,15 +71,16 @@ fn issue(shop: &ShopId, data: &Path) -> Result<PathBuf, Error> {
     Ok(file)
 }
 
-async fn run_backend(BackendOptions { name, gate, store }: &BackendOptions, options: &Options) -> Result<(), Error> {
+async fn run_backend(BackendOptions { node, gate, store }: &BackendOptions, options: &Options) -> Result<(), Error> {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, options.port)).await;
     let listener = listener.map_err(|error| format!("cannot listen on port {}: {error}", options.port))?;
     // A later backend needs copies of the first one's cookies.
-    let cookie = if options.join.is_empty() { Cookie::load_or_generate } else { Cookie::load };
-    let node = start_node(Node::member(name, cookie(options.data.join("cluster.cookie"))?), options).await?;
+    let is_first = node.is_first();
+    let cookie = if is_first { Cookie::load_or_generate } else { Cookie::load };
+    let node = node.clone().or_cookie_file(&options.data.join("cluster.cookie")).builder()?.start().await?;
     let gate = node.gate(gate, cookie(options.data.join(GUEST_COOKIE))?).inspection().closed().start().await?;
-    if !options.join.is_empty() && !options.is_child {
-        eprintln!("joining {}", options.join.join(", "));
+    if !is_first && !options.is_child {
+        eprintln!("joining the cluster");
     }
     let mut tasks = match store {
         Some(server) => backend::start(gate.clone(), RemoteStore::new(&node, server)).await?,
@@ -99,10 +103,10 @@ async fn run_backend(BackendOptions { name, gate, store }: &BackendOptions, opti
     result
 }
 
-async fn run_till(options: &Options) -> Result<(), Error> {
+async fn run_till(gates: &[String], options: &Options) -> Result<(), Error> {
     let credential = GuestCredential::load(options.data.join(CREDENTIAL))?;
     let _lock = lock(&options.data)?;
-    let node = start_node(Node::guest(credential.clone()), options).await?;
+    let node = gates.iter().fold(Node::guest(credential.clone()), NodeBuilder::join).strict_names().start().await?;
     let store = SqliteStore::open(options.data.join("outbox.db")).await?;
     let mut till = till::start(&node, store, options.data.join("prices.json"), credential.issued()).await?;
     till.tasks.spawn(simulate_customers(till.register));
@@ -124,12 +128,8 @@ async fn simulate_customers(register: RegisterClient) -> Result<(), Error> {
     }
 }
 
-async fn start_node(builder: NodeBuilder, options: &Options) -> Result<Node, Error> {
-    Ok(options.join.iter().fold(builder, NodeBuilder::join).strict_names().start().await?)
-}
-
 async fn wait_for_stop(tasks: &mut JoinSet<Result<(), Error>>, started: &str, options: &Options) -> Result<(), Error> {
-    let signal = stop::signal()?;
+    let signal = stop_signal()?;
     println!("{started}");
     tokio::select! {
         () = signal => Ok(()),

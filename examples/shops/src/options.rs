@@ -6,6 +6,8 @@ use distribute::NodeName;
 use shops::Error;
 use shops::protocol::ShopId;
 
+use crate::node_options::NodeOptions;
+
 pub(crate) const HELP: &str = "usage:
   shops                                  starts three backends and five tills on this machine
   shops backend --name NAME --gate NAME  starts one backend, such as a@10.0.0.1 with gate@10.0.0.1:4371
@@ -18,13 +20,14 @@ options:
   --join ADDRESS    another backend, or for a till a gate; can be repeated
   --store NAME      the backend with the SQLite file, if that is on another machine
   --webhook URL     backends also post each sale there, with the token in WEBHOOK_TOKEN
-  --child           also stops at the end of its input";
+  --child           also stops at the end of its input
+
+options of a backend's node:";
 
 pub(crate) struct Options {
     pub(crate) role: Role,
     pub(crate) data: PathBuf,
     pub(crate) port: u16,
-    pub(crate) join: Vec<String>,
     pub(crate) webhook: Option<String>,
     pub(crate) is_child: bool,
 }
@@ -32,12 +35,13 @@ pub(crate) struct Options {
 pub(crate) enum Role {
     All,
     Backend(BackendOptions),
-    Till,
+    /// With the addresses of its gates.
+    Till(Vec<String>),
     Issue(ShopId),
 }
 
 pub(crate) struct BackendOptions {
-    pub(crate) name: String,
+    pub(crate) node: NodeOptions,
     pub(crate) gate: String,
     pub(crate) store: Option<NodeName>,
 }
@@ -51,24 +55,24 @@ impl Options {
         }
         let data = arguments.opt_value_from_str("--data")?.unwrap_or_else(|| "shops-data".into());
         let port = arguments.opt_value_from_str("--port")?.unwrap_or(8091);
-        let join: Vec<String> = arguments.values_from_str("--join")?;
         let webhook = arguments.opt_value_from_str("--webhook")?;
         let is_child = arguments.contains("--child");
+        let join: Vec<String> = arguments.values_from_str("--join")?;
         let role = match arguments.subcommand()?.as_deref() {
             None => Role::All,
             Some("backend") => Role::Backend(BackendOptions {
-                name: arguments.value_from_str("--name")?,
+                node: NodeOptions::take(&mut arguments)?.ok_or("a backend needs --name or --node-file")?.join(&join),
                 gate: arguments.value_from_str("--gate")?,
                 store: arguments.opt_value_from_str("--store")?,
             }),
             Some("till") if join.is_empty() => return Err("a till needs --join with the address of a gate".into()),
-            Some("till") => Role::Till,
+            Some("till") => Role::Till(join),
             Some("issue") => Role::Issue(arguments.opt_free_from_str()?.ok_or("name a shop, such as north/oslo")?),
             Some(unknown) => return Err(format!("unknown command {unknown:?}\n{HELP}").into()),
         };
         match arguments.finish().first() {
             Some(unknown) => Err(format!("unknown argument {unknown:?}\n{HELP}").into()),
-            None => Ok(Some(Self { role, data, port, join, webhook, is_child })),
+            None => Ok(Some(Self { role, data, port, webhook, is_child })),
         }
     }
 }

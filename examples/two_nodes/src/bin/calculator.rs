@@ -4,7 +4,7 @@
 //! calculator a@10.0.0.1:4370 cluster.cookie
 //! ```
 //!
-//! The program creates the cookie file if it does not exist.
+//! The program creates the cookie file if it does not exist. Without arguments, it has the settings of `Node::from_env`.
 
 use distribute::{Cookie, Node};
 use two_nodes::messages::{Add, CALCULATOR};
@@ -12,9 +12,14 @@ use two_nodes::messages::{Add, CALCULATOR};
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let arguments: Vec<_> = std::env::args().collect();
-    let [_, name, cookie_file] = &*arguments else { return Err("usage: calculator NODE COOKIE-FILE".into()) };
+    let builder = match &arguments[1..] {
+        [] => Node::from_env()?,
+        [name, cookie_file] => Node::member(name, Cookie::load_or_generate(cookie_file)?),
+        _ => return Err("usage: calculator [NODE COOKIE-FILE]".into()),
+    };
 
-    let node = Node::member(name, Cookie::load_or_generate(cookie_file)?).start().await?;
+    let mut signal = std::pin::pin!(distribute::node::stop_signal()?);
+    let node = builder.start().await?;
     let mut questions = node.mailbox();
     node.registry().register(CALCULATOR, &questions).await?;
     println!("{} is ready", node.name());
@@ -28,7 +33,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
                 // The caller may have cancelled.
                 let _ = reply_to.reply(sum).await;
             }
-            _ = tokio::signal::ctrl_c() => break,
+            () = &mut signal => break,
         }
     }
     node.shutdown().await;

@@ -4,7 +4,8 @@
 //! customer b@10.0.0.2:4370 cluster.cookie a@10.0.0.1:4370 3 4 5
 //! ```
 //!
-//! The third argument is any node of the cluster. The cookie file is a copy of the calculator's.
+//! The third argument is any node of the cluster. The cookie file is a copy of the calculator's. With only the numbers,
+//! the program has the settings of `Node::from_env`.
 
 use std::time::Duration;
 
@@ -14,11 +15,15 @@ use two_nodes::messages::{Add, CALCULATOR};
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let arguments: Vec<_> = std::env::args().collect();
-    let [_, name, cookie_file, join, numbers @ ..] = &*arguments else {
-        return Err("usage: customer NODE COOKIE-FILE JOIN NUMBER...".into());
+    let (builder, numbers) = match &arguments[1..] {
+        [name, cookie_file, join, numbers @ ..] if name.contains('@') => {
+            (Node::member(name, Cookie::load(cookie_file)?).join(join), numbers)
+        }
+        [] => return Err("usage: customer [NODE COOKIE-FILE JOIN] NUMBER...".into()),
+        numbers => (Node::from_env()?, numbers),
     };
 
-    let node = Node::member(name, Cookie::load(cookie_file)?).join(join).start().await?;
+    let node = builder.start().await?;
     let calculator = node.registry().wait_for(CALCULATOR).timeout(Duration::from_secs(10)).await?;
     println!("the calculator is on {}", calculator.node().name());
     for number in numbers {
