@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep_until, timeout};
 
-use crate::error::ConnectError;
+use crate::error::{AuthError, ConnectError};
 use crate::id::NodeName;
 use crate::shared::Shared;
 use crate::shared::commands::{ConnectionCommand, PathCommand, SetupFailure};
@@ -33,19 +33,20 @@ pub(super) async fn watch_dial<T>(
         }
     };
     let Err(SetupFailure { error, .. }) = &outcome else { return outcome };
-    report_rejection(shared, peer, error);
-    if is_path_failure(error) {
-        let failed = |is_searching| PathCommand::Failed { peer: peer.clone(), error: error.clone(), is_searching };
-        if shared.query(|done| ConnectionCommand::Path(failed(done))).await == Some(true) {
-            sleep_until(started + limit / 2).await;
-        }
+    if !is_path_failure(error) {
+        report_rejection(shared, peer, error);
+        return outcome;
+    }
+    let failed = |is_searching| PathCommand::Failed { peer: peer.clone(), error: error.clone(), is_searching };
+    if shared.query(|done| ConnectionCommand::Path(failed(done))).await == Some(true) {
+        sleep_until(started + limit / 2).await;
     }
     outcome
 }
 
-/// Ends the search for a relay if the error of a dial is not due to its path.
+/// Ends the search for a relay, because the error of a dial is not due to its path.
 pub(super) fn report_rejection(shared: &Shared, peer: &NodeName, error: &ConnectError) {
-    if shared.has_fallback && !is_path_failure(error) {
+    if shared.has_fallback {
         shared.command(ConnectionCommand::Path(PathCommand::Rejected { peer: peer.clone(), error: error.clone() }));
     }
 }
@@ -62,5 +63,8 @@ fn is_path_failure(error: &ConnectError) -> bool {
             | ConnectError::CannotSend { .. }
             | ConnectError::WrongSource { .. }
             | ConnectError::Tunnel { .. }
+            // Another network may have the same private address. The node there may be this one, or in another cluster.
+            | ConnectError::ToSelf
+            | ConnectError::Auth(AuthError::NameMismatch | AuthError::WrongCookie | AuthError::UnknownIssuer)
     )
 }

@@ -112,3 +112,27 @@ async fn punched_connection_is_kept_after_short_outage() {
         assert_eq!(route(&a, &b), Some(Route::Direct), "relays work: {has_relays}");
     }
 }
+
+/// Both have forgotten that they are outbound-only, so each dials an address in its own network.
+#[tokio::test(start_paused = true)]
+async fn dial_that_reaches_the_wrong_node_falls_back_to_a_relay() {
+    for (other_address, has_stranger) in [(2, false), (3, false), (3, true)] {
+        let world = World::with_fallback(540);
+        let relays = public(&world, 1, &Config::default()).await;
+        let homes = [HOME, OFFICE].map(|host| world.network.nat(ip(host), Nat::easy()));
+        let mut nodes = Vec::new();
+        let mut strangers = Vec::new();
+        for (home, name, own, other) in [(&homes[0], "a", 2, other_address), (&homes[1], "b", other_address, 2)] {
+            let node = world.builder_on(&home.host(private(own)), name).join(relays[0].name()).start().await.unwrap();
+            serve(&node);
+            within(secs(30), node.ready()).await.unwrap();
+            nodes.push(node);
+            if has_stranger {
+                let stranger = world.builder_on(&home.host(private(other)), "c").cookie(distribute::Cookie::generate());
+                strangers.push(stranger.start().await.unwrap());
+            }
+        }
+        within(secs(10), nodes[0].membership().wait_for_alive(3)).await.unwrap();
+        connects(&nodes[0], &nodes[1], false).await;
+    }
+}
