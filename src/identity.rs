@@ -16,19 +16,21 @@ mod cookie;
 #[cfg(feature = "guests")]
 pub(crate) mod guest;
 mod keys;
+pub(crate) mod mounts;
 mod pem;
 
 use std::fmt;
 use std::path::Path;
 
 pub use self::allowed::{AllowList, KeyFingerprint, MAX_ALLOW_LIST_LEN};
+pub use self::cookie::decode_text;
 pub use self::cookie::{Cookie, MAX_COOKIE_LEN, MIN_PASSPHRASE_LEN};
-pub(crate) use self::cookie::{access_of_others, contains_generated, decode_text};
+pub(crate) use self::cookie::{access_of_others, contains_generated};
 #[cfg(feature = "guests")]
 pub(crate) use self::keys::guest_seed;
 pub(crate) use self::keys::{ClusterKeys, HandshakeRole, HelloKey, ProofInput, ResetKey, certificate_name};
 pub use self::pem::CertificateNames;
-pub(crate) use self::pem::{CertificateFault, MAX_CERTIFICATES, MAX_PEM, Pem, PemText};
+pub(crate) use self::pem::{CertificateFault, MAX_CERTIFICATES, MAX_PEM, MAX_REVOCATIONS, Pem, PemText};
 use zeroize::Zeroizing;
 
 use crate::error::IdentityError;
@@ -189,7 +191,8 @@ impl Identity {
     /// # Revoking a node
     /// Issue a new list with your PKI. On every other node, replace this file, or append the list to the file of
     /// authorities. Then call [`Trust::reload_files`](crate::trust::Trust::reload_files) there, which ends the sessions
-    /// with the revoked node. Nodes do not watch their files, and do not send lists to each other.
+    /// with the revoked node. Only a node from [`Node::from_env`](crate::Node::from_env) watches its files. Nodes do not send
+    /// lists to each other.
     ///
     /// If you revoke an intermediate authority, all of its nodes are rejected. That holds even if the file of
     /// authorities contains it beside its issuer.

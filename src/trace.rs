@@ -157,6 +157,8 @@
 //! | `guest refused` | warn (limited) | `guest`, `cause`, `reason` | |
 //! | `guest is connected to two gates; its credential may be copied` | warn | `guest` | |
 //! | `cannot read revocations; the gate keeps its last list` | error | `error` | |
+//! | `cannot apply the files of certificates or revocations` | error | `error` | The node keeps those that it has. |
+//! | `files have lost revocations; the node keeps them only until it restarts` | warn | | |
 //! | `trust changed` | info | `node`, `change` | |
 //! | `certificate expires soon` | warn | `hours_left`, `minutes_left` | It is logged when 25 %, 10 % and 5 % of the lifetime are left, but at most 14, 3 and 1 days before the end. |
 //! | `peer certificate rejected` | debug | `reason` | |

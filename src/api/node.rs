@@ -12,3 +12,4 @@ pub(crate) mod settings;
 pub(crate) mod signals;
 #[cfg(feature = "tunnel")]
 mod tunnel;
+pub(crate) mod watch;

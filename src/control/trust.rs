@@ -113,6 +113,11 @@ impl Shared {
         self.blocking(move || pem.read_again()).await.ok_or(IdentityError::Shutdown)?
     }
 
+    /// Checks all connections again.
+    pub(crate) fn begin_trust_change(&self) {
+        self.command(TrustCommand::Recheck { disconnected: None, replaced: None });
+    }
+
     /// Checks all connections again and waits for the result.
     pub(crate) async fn trust_changed(&self) -> TrustUpdate {
         let (replaced, all_replaced) = oneshot::channel();
@@ -323,7 +328,7 @@ pub(crate) async fn recheck_periodically(shared: Arc<Shared>) {
     let recheck = async {
         loop {
             sleep(shared.config.connection.trust_recheck_interval).await;
-            shared.command(TrustCommand::Recheck { disconnected: None, replaced: None });
+            shared.begin_trust_change();
         }
     };
     tokio::join!(recheck, warn_of_expiry(&shared.tls));

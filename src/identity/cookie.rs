@@ -559,7 +559,7 @@ pub(super) fn sync_directory_of(path: &Path) {
 }
 
 /// Decodes a file in UTF-8, or in UTF-16 with a byte order mark.
-pub(crate) fn decode_text(bytes: &[u8]) -> Option<Zeroizing<String>> {
+pub fn decode_text(bytes: &[u8]) -> Option<Zeroizing<String>> {
     with_clean_stack(|| text::decode(bytes)).ok()
 }
 

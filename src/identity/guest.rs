@@ -3,7 +3,6 @@
 
 pub(crate) mod files;
 mod grant;
-pub(crate) mod mounts;
 mod name;
 mod revocations;
 mod time;

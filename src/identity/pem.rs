@@ -18,7 +18,7 @@ pub(crate) const MAX_CERTIFICATES: usize = 4;
 pub(crate) const MAX_PEM: u64 = 1 << 20;
 
 /// Maximum size of a revocation list, in bytes.
-pub(super) const MAX_REVOCATIONS: u64 = 16 << 20;
+pub(crate) const MAX_REVOCATIONS: u64 = 16 << 20;
 
 /// How a PKI certificate names its node. Both ends of each connection check this.
 ///
@@ -107,6 +107,14 @@ impl Pem {
             names: self.names,
             ..Self::read(authorities, certificate, key, self.is_shared)?
         })
+    }
+
+    pub(crate) fn texts(&self) -> impl Iterator<Item = &PemText> {
+        [&self.authorities, &self.certificate, &self.key].into_iter().chain(&self.revocations)
+    }
+
+    pub(crate) fn has_same_texts(&self, other: &Self) -> bool {
+        self.texts().map(PemText::bytes).eq(other.texts().map(PemText::bytes))
     }
 
     /// Returns a copy without the private key, which is sufficient to read the files again.

@@ -916,6 +916,25 @@ async fn conflict_between_outbound_only_nodes_is_resolved() {
     assert!(!winner.is_lost());
 }
 
+/// `distribute relay` is a member without the policy of the application.
+#[tokio::test(start_paused = true)]
+#[cfg(feature = "slow")]
+async fn relay_with_the_default_policy_does_not_change_the_outcome() {
+    let custom = |behaviour| ConflictPolicy::custom(Resolver(behaviour, Arc::default()));
+    let cases =
+        [(custom(Behaviour::Newer), Some(1)), (custom(Behaviour::Neither), None), (ConflictPolicy::newest(), Some(1))];
+    for ((policy, winner), seed) in cases.into_iter().zip(750..) {
+        let is_relay = |builder: &NodeBuilder| ["10.0.0.2", "10.0.0.4"].contains(&builder.node_name().unwrap().host());
+        let configure = |builder| if is_relay(&builder) { builder } else { builder.conflict_policy(policy.clone()) };
+        let Split { world, nodes, mailboxes, registrations } = Split::new(seed, false, configure).await;
+        world.network.heal_all();
+        within(HEAL_TIMEOUT, registrations[0].lost()).await;
+        tokio::time::sleep(secs(60)).await;
+        wait_for_owner(&nodes, SERVICE, winner.map(|winner: usize| mailboxes[winner].id()), millis(1)).await;
+        assert_eq!(registrations[1].is_lost(), winner.is_none(), "{policy:?}");
+    }
+}
+
 /// A name whose owner both sides know is no conflict: the resolver does not run, and there are no events on the
 /// owner's side.
 #[tokio::test(start_paused = true)]

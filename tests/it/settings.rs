@@ -2,6 +2,7 @@
 
 mod certificates;
 mod files;
+mod renewal;
 
 use std::ffi::OsString;
 use std::fs;

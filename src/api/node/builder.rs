@@ -16,6 +16,7 @@ use self::credentials::NodeCredentials;
 use self::from_settings::OperatorConfig;
 use crate::api::discovery::{Discovery, Seed, SeedSource};
 use crate::api::node::handle::Node;
+use crate::api::node::settings::renewal::Renewal;
 use crate::api::registry::{ConflictPolicy, NameFilter};
 use crate::config::Config;
 use crate::error::{ParseError, StartError};
@@ -83,6 +84,7 @@ impl Node {
             tunnels: super::tunnel::TunnelOptions::default(),
             config: Config::default(),
             operator_config: OperatorConfig::default(),
+            renewal: None,
         }
     }
 }
@@ -132,6 +134,8 @@ pub struct NodeBuilder {
     tunnels: super::tunnel::TunnelOptions,
     config: Config,
     operator_config: OperatorConfig,
+    /// The files of the operator's certificates.
+    renewal: Option<Box<Renewal>>,
 }
 
 impl fmt::Debug for NodeBuilder {
@@ -175,6 +179,7 @@ impl NodeBuilder {
     /// Sets the credentials of the node: a cookie, certificates of your own PKI, or both. Replaces earlier credentials.
     pub fn identity(mut self, identity: impl Into<Identity>) -> Self {
         self.identity = Some(NodeCredentials::Member(identity.into()));
+        self.renewal = None;
         self
     }
 

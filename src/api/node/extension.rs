@@ -7,9 +7,9 @@ use std::time::Duration;
 use crate::api::node::handle::{Node, WeakNode};
 use crate::config::{Config, Role};
 use crate::id::NodeId;
-use crate::shared::StallReport;
 use crate::shared::backoff::{Backoff, BackoffPolicy};
 use crate::shared::lifecycle::{Duty, Phase};
+use crate::shared::{Shared, StallReport};
 use crate::transport::path::grade::Grade;
 use crate::util::clock::Clock;
 use crate::util::sync::lock;
@@ -107,6 +107,16 @@ pub struct Stall {
     _report: Arc<StallReport>,
 }
 
+impl Stall {
+    pub(crate) fn new(node: &Shared, subject: &str, reason: &str, is_outage: bool) -> Self {
+        let report = Arc::new(StallReport { subject: subject.to_owned(), reason: reason.to_owned(), is_outage });
+        let mut stalls = lock(&node.stalls);
+        stalls.retain(|stall| stall.strong_count() > 0);
+        stalls.push(Arc::downgrade(&report));
+        Self { _report: report }
+    }
+}
+
 /// Adds [`HealthIssue::Stalled`](crate::membership::HealthIssue::Stalled) to the health.
 #[doc(hidden)]
 pub fn report_stall(node: &Node, subject: &str, reason: &str) -> Stall {
@@ -116,11 +126,7 @@ pub fn report_stall(node: &Node, subject: &str, reason: &str) -> Stall {
 /// Like [`report_stall`], for a part that may have an outage.
 #[doc(hidden)]
 pub fn report_stall_or_outage(node: &Node, subject: &str, reason: &str, is_outage: bool) -> Stall {
-    let report = Arc::new(StallReport { subject: subject.to_owned(), reason: reason.to_owned(), is_outage });
-    let mut stalls = lock(&node.shared().stalls);
-    stalls.retain(|stall| stall.strong_count() > 0);
-    stalls.push(Arc::downgrade(&report));
-    Stall { _report: report }
+    Stall::new(node.shared(), subject, reason, is_outage)
 }
 
 /// Adds a warning of another crate to the events that inspection shows.

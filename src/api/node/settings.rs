@@ -5,6 +5,7 @@
 mod credentials;
 mod file;
 mod names;
+pub(crate) mod renewal;
 mod values;
 
 use std::collections::BTreeMap;
@@ -53,10 +54,22 @@ impl Settings {
             (None, Some(value)) => path_of_node_file(value)?,
             (None, None) => return Ok(settings),
         };
-        let file = Arc::new(NodeFile::read(&path)?);
-        settings.file = Some(file.clone());
-        file.check_access(settings.flag(Setting::SharedSecrets)?.unwrap_or(false))?;
-        Ok(settings)
+        settings.with_file(&path)
+    }
+
+    /// Reads the node file again, and keeps the variables.
+    fn read_again(&self) -> Result<Self, SettingsError> {
+        match self.file_path() {
+            Some(path) => self.clone().with_file(path),
+            None => Ok(self.clone()),
+        }
+    }
+
+    fn with_file(mut self, path: &Path) -> Result<Self, SettingsError> {
+        let file = Arc::new(NodeFile::read(path)?);
+        self.file = Some(file.clone());
+        file.check_access(self.flag(Setting::SharedSecrets)?.unwrap_or(false))?;
+        Ok(self)
     }
 
     /// Returns the absolute path of the node file.
@@ -67,6 +80,11 @@ impl Settings {
     /// Returns whether a variable or a line gives the setting a value.
     pub fn has(&self, setting: Setting) -> bool {
         self.get(setting).is_some()
+    }
+
+    /// Returns the text of a setting, which may be a secret.
+    pub fn text(&self, setting: Setting) -> Result<Option<&str>, SettingsError> {
+        self.get(setting).map(Value::text).transpose()
     }
 
     /// Returns the absolute path in a setting.

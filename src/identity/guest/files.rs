@@ -4,13 +4,13 @@ use std::fs::{self, OpenOptions};
 use std::io::{self, Write};
 use std::path::Path;
 
-use super::mounts::is_mount_point;
 use crate::error::IdentityError;
 use crate::identity::cookie::{sync_directory_of, temporary_path};
+use crate::identity::mounts::is_mount_point;
 
 /// The users that can read a file.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Readers {
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Readers {
     /// On Windows, the file inherits the permissions of its directory instead.
     Owner,
     /// The same as before, or the default for a new file.
@@ -18,7 +18,7 @@ pub(crate) enum Readers {
 }
 
 /// Writes a file, which has either its old or its new content at any time. Follows symbolic links.
-pub(crate) fn replace(path: &Path, text: &str, readers: Readers) -> Result<(), IdentityError> {
+pub fn replace(path: &Path, text: &str, readers: Readers) -> Result<(), IdentityError> {
     let failed = |source| IdentityError::Create { path: path.into(), source };
     let target = fs::canonicalize(path).unwrap_or_else(|_| path.into());
     let temporary = temporary_path(&target).map_err(failed)?;

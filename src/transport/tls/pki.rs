@@ -18,6 +18,7 @@ use webpki::{
 
 use self::blocks::Blocks;
 use self::revocations::Revocations;
+pub(crate) use self::revocations::lost_lists;
 use self::x509::Certificate;
 pub(super) use self::x509::Validity;
 use super::{Leaf, crypto};
@@ -271,7 +272,7 @@ fn is_of_namesake(error: &webpki::Error) -> bool {
 
 /// Returns the URI in the certificate of a node. Non-ASCII and reserved characters are percent-encoded (RFC 3986).
 /// Names contain no `/`.
-fn uri_of(cluster: &ClusterName, node: &NodeName) -> String {
+pub fn uri_of(cluster: &dyn std::fmt::Display, node: &NodeName) -> String {
     let mut uri = format!("distribute://{cluster}/");
     for byte in node.as_str().bytes() {
         match byte {

@@ -8,12 +8,12 @@ use kit::ca::{Ca, Signed};
 
 use super::{COOKIE, builder, start, write_secret};
 
-fn sign(ca: &Ca, name: &str) -> Signed {
+pub(super) fn sign(ca: &Ca, name: &str) -> Signed {
     ca.sign(&[], &[&format!("distribute://default/{name}:4370")])
 }
 
 /// Returns a node file that contains its credentials.
-fn lines(ca: &Ca, name: &str, signed: &Signed) -> String {
+pub(super) fn lines(ca: &Ca, name: &str, signed: &Signed) -> String {
     let [root, certificate, key] =
         [ca.root_pem().as_bytes(), &signed.chain[0], &signed.key].map(|it| BASE64.encode(it));
     format!(

@@ -6,6 +6,7 @@ use std::path::Path;
 use super::{MAX_ADVERTISED_ADDRESSES, NodeBuilder, parse_zone};
 use crate::api::discovery::Dns;
 use crate::api::node::handle::Node;
+use crate::api::node::settings::renewal::Renewal;
 use crate::api::node::settings::{Setting, Settings};
 use crate::config::Config;
 use crate::error::{ConfigError, SettingsError};
@@ -73,6 +74,16 @@ impl Node {
     /// A file with only plain lines also works with `docker --env-file`, systemd's `EnvironmentFile` and `kubectl create
     /// secret --from-env-file`, if it contains its credentials or has absolute paths. Prefer to mount it, because `docker
     /// inspect` shows variables, and child processes inherit them.
+    ///
+    /// # Renewals and revocations
+    /// A node with certificates reads its node file and the files of its certificates and lists every second. It applies
+    /// a new certificate, key, authority or list as [`Trust::reload`](crate::trust::Trust::reload) does, so its sessions
+    /// continue. Cookies, variables and all other settings need a restart. In a container, mount the directory of these
+    /// files, because a single mounted file misses its replacement.
+    ///
+    /// A damaged or incomplete file changes nothing. The node logs an error, and its health has
+    /// [`Stalled`](crate::membership::HealthIssue::Stalled) until the file is repaired. If an older list returns, the node
+    /// keeps all its revocations until it restarts.
     ///
     /// # Precedence
     /// The cookie, the authorities, the certificate and the key come either all from the file, or all from variables.
@@ -164,7 +175,9 @@ impl Settings {
         builder = self.add_addresses(builder, &name)?;
         #[cfg(feature = "tunnel")]
         let builder = self.add_tunnels(builder)?;
-        Ok(builder.identity(self.identity()?))
+        let identity = self.identity()?;
+        let renewal = identity.pem.as_ref().and_then(|pem| Renewal::new(self, pem)).map(Box::new);
+        Ok(NodeBuilder { renewal, ..builder.identity(identity) })
     }
 
     fn check_features(&self) -> Result<(), SettingsError> {

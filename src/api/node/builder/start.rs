@@ -82,11 +82,15 @@ struct Resources {
     tunnel_role: TunnelRole,
 }
 
-pub(super) async fn run(builder: NodeBuilder) -> Result<Node, StartError> {
+pub(super) async fn run(mut builder: NodeBuilder) -> Result<Node, StartError> {
     tokio::task::consume_budget().await;
+    let renewal = builder.renewal.take();
     let (bind_options, run_options) = check(builder)?;
     let resources = bind(bind_options, &run_options).await?;
     let node = spawn(resources, run_options);
+    if let Some(renewal) = renewal {
+        renewal.spawn(node.shared().clone());
+    }
     #[cfg(feature = "macros")]
     if node.shared().config.inspection {
         inspect::serve(&node, &node).await;

@@ -82,17 +82,29 @@ impl Settings {
         if !self.has_certificate() && !companions.into_iter().any(|setting| self.has(setting)) {
             return Ok(None);
         }
-        let is_shared = self.shares_secrets()?;
-        let certificate = self.pem_text(CERTIFICATE, &|path| PemText::read(path, MAX_PEM))?;
-        let key = self.pem_text(KEY, &|path| PemText::read_key(path, is_shared))?;
-        let authorities = self.pem_text(AUTHORITIES, &|path| PemText::read(path, MAX_PEM))?;
-        let mut pem = Pem::new(authorities, certificate, key, is_shared);
+        let mut pem = self.certificates()?;
         pem.names = names;
         pem.revocations = self.revocations()?;
         Ok(Some(pem))
     }
 
-    fn revocations(&self) -> Result<Vec<PemText>, SettingsError> {
+    /// Reads the certificate, the key and the authorities.
+    pub(super) fn certificates(&self) -> Result<Pem, SettingsError> {
+        let is_shared = self.shares_secrets()?;
+        let certificate = self.pem_text(CERTIFICATE, &|path| PemText::read(path, MAX_PEM))?;
+        let key = self.pem_text(KEY, &|path| PemText::read_key(path, is_shared))?;
+        let authorities = self.pem_text(AUTHORITIES, &|path| PemText::read(path, MAX_PEM))?;
+        Ok(Pem::new(authorities, certificate, key, is_shared))
+    }
+
+    /// Returns the files from which certificates and revocation lists come.
+    pub(super) fn certificate_files(&self) -> Vec<PathBuf> {
+        let settings = [AUTHORITIES.path, CERTIFICATE.path, KEY.path, Setting::Crl];
+        let paths = settings.into_iter().filter_map(|setting| self.get(setting)?.path().ok());
+        self.file_path().map(Path::to_owned).into_iter().chain(paths).collect()
+    }
+
+    pub(super) fn revocations(&self) -> Result<Vec<PemText>, SettingsError> {
         let mut lists = Vec::from_iter(self.get(Setting::CrlBase64).map(decode).transpose()?);
         if let Some(value) = self.get(Setting::Crl) {
             // Beside a list in the settings, the file only brings later revocations.

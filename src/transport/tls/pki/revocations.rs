@@ -3,13 +3,17 @@
 //! webpki parses the lists, but does not apply them. It would use only the first list with the name of the issuer,
 //! although an authority may have several lists, and several authorities may have one name.
 
+use std::collections::HashSet;
+
 use rustls::crypto::WebPkiSupportedAlgorithms;
 use rustls::pki_types::CertificateDer;
-use webpki::{CertRevocationList, OwnedCertRevocationList, RevocationReason};
+use sha2::{Digest, Sha256};
+use webpki::{BorrowedCertRevocationList, CertRevocationList, OwnedCertRevocationList, RevocationReason};
 
+use super::blocks::Blocks;
 use super::x509::{self, Certificate, ListHeader, Signed};
 use crate::error::IdentityError;
-use crate::identity::{CertificateFault, PemText};
+use crate::identity::{CertificateFault, Pem, PemText};
 
 /// All revocation lists of a node.
 pub(super) struct Revocations {
@@ -182,4 +186,48 @@ impl ListHeader {
     fn has_other_key_than(&self, authority: &Certificate) -> bool {
         matches!((&self.authority_key_id, &authority.key_id), (Some(one), Some(other)) if one != other)
     }
+}
+
+/// Returns the lists of `old` that have an entry which all lists of `new` lack. Signatures are verified later.
+pub(crate) fn lost_lists(old: &Pem, new: &Pem) -> Result<Vec<PemText>, IdentityError> {
+    let mut known = HashSet::new();
+    for list in lists_of(new)? {
+        known.extend(entries_of(&list).unwrap_or_default());
+    }
+    let mut lost = Vec::new();
+    for list in lists_of(old)? {
+        let count = known.len();
+        known.extend(entries_of(&list).unwrap_or_default());
+        if known.len() > count {
+            lost.push(PemText::given("an earlier revocation list", &list));
+        }
+    }
+    Ok(lost)
+}
+
+fn lists_of(pem: &Pem) -> Result<Vec<Vec<u8>>, IdentityError> {
+    let lists = pem.texts().map(|text| Ok(Blocks::read(text)?.revocations));
+    Ok(lists.collect::<Result<Vec<_>, IdentityError>>()?.concat())
+}
+
+#[derive(PartialEq, Eq, Hash)]
+struct Entry {
+    /// The hash of the name and the key identifier of the authority.
+    issuer: [u8; 32],
+    serial: Vec<u8>,
+    is_hold: bool,
+}
+
+/// Returns `None` if the list is malformed.
+fn entries_of(der: &[u8]) -> Option<Vec<Entry>> {
+    let key_id = ListHeader::parse(&Signed::parse(der)?)?.authority_key_id.unwrap_or_default();
+    let name = CertRevocationList::from(BorrowedCertRevocationList::from_der(der).ok()?).issuer().to_vec();
+    let issuer = Sha256::new().chain_update(name).chain_update(key_id).finalize().into();
+    let list = BorrowedCertRevocationList::from_der(der).ok()?;
+    let entries = list.into_iter().map(|entry| {
+        let entry = entry.ok()?;
+        let is_hold = entry.reason_code == Some(RevocationReason::CertificateHold);
+        Some(Entry { issuer, serial: entry.serial_number.to_vec(), is_hold })
+    });
+    entries.collect()
 }
