@@ -77,12 +77,14 @@ else
 fi
 
 if command -v systemd-analyze >/dev/null; then
-    # The program is not installed here.
-    sed 's|^ExecStart=.*|ExecStart=/bin/true|' gateway.service >"$work/gateway.service"
-    # Without this option, unknown settings are only warnings.
-    check gateway.service systemd-analyze verify --recursive-errors=no "$work/gateway.service"
+    for unit in gateway relay; do
+        # The program is not installed here.
+        sed 's|^ExecStart=.*|ExecStart=/bin/true|' $unit.service >"$work/$unit.service"
+        # Without this option, unknown settings are only warnings.
+        check $unit.service systemd-analyze verify --recursive-errors=no "$work/$unit.service"
+    done
 else
-    skip "gateway.service: systemd-analyze is not installed"
+    skip "gateway.service and relay.service: systemd-analyze is not installed"
 fi
 
 if command -v promtool >/dev/null; then

@@ -32,7 +32,7 @@ pub(crate) struct Access {
     pub(crate) has_derived_contacts: bool,
     /// Node file with the addresses and credentials of the cluster. [env: DISTRIBUTE_NODE_FILE]
     #[arg(long, global = true, value_name = "FILE", long_help = help::OPTION_NODE_FILE)]
-    node_file: Option<PathBuf>,
+    pub(crate) node_file: Option<PathBuf>,
     #[arg(skip)]
     settings: Settings,
     /// File with the cookie of the cluster; for `guest new`, with the cookie of the gates.
@@ -55,6 +55,9 @@ pub(crate) struct Access {
     /// Name of the cluster. [env: DISTRIBUTE_CLUSTER]
     #[arg(long, global = true, default_value = "default")]
     pub(crate) cluster: String,
+    /// Whether an option or a setting names the cluster.
+    #[arg(skip)]
+    pub(crate) has_cluster: bool,
     /// Time limit for each node, in seconds.
     #[arg(long, global = true, default_value = "5", value_parser = seconds)]
     pub(crate) timeout: Duration,
@@ -115,6 +118,12 @@ pub(crate) fn seconds(text: &str) -> Result<Duration, &'static str> {
     seconds.map(Duration::from_secs_f64).ok_or("expected a number of seconds above 0, up to 86400")
 }
 
+/// On `[::]`, a node also reaches IPv4.
+pub(crate) fn all_addresses(port: u16) -> SocketAddr {
+    let has_ipv6 = UdpSocket::bind((Ipv6Addr::UNSPECIFIED, 0)).is_ok();
+    if has_ipv6 { (Ipv6Addr::UNSPECIFIED, port).into() } else { (Ipv4Addr::UNSPECIFIED, port).into() }
+}
+
 pub(crate) fn invalid(error: impl std::error::Error) -> Failure {
     Failure::Failed(USAGE, explain(&error))
 }
@@ -143,7 +152,7 @@ impl Access {
         self.load_cookie(file).map_err(|error| Failure::Failed(USAGE, format!("{}; {}", explain(&error), help::ACCESS)))
     }
 
-    fn is_cookie_given(&self) -> bool {
+    pub(crate) fn is_cookie_given(&self) -> bool {
         self.cookie_file.is_some() || self.settings.has(Setting::CookieFile) || self.settings.has(Setting::Cookie)
     }
 
@@ -224,10 +233,8 @@ impl Access {
         for limit in [&mut config.connect_timeout, &mut connection.handshake_timeout, &mut connection.hello_timeout] {
             *limit = self.timeout.max(*limit);
         }
-        // A member on this host may use the port in the name of the tool. On `[::]`, a node also reaches IPv4.
-        let ipv6 = SocketAddr::from((Ipv6Addr::UNSPECIFIED, 0));
-        let address = if UdpSocket::bind(ipv6).is_ok() { ipv6 } else { (Ipv4Addr::UNSPECIFIED, 0).into() };
-        let mut builder = Node::builder(self.name()).bind(address).identity(self.identity()?);
+        // A member on this host may use the port in the name of the tool.
+        let mut builder = Node::builder(self.name()).bind(all_addresses(0)).identity(self.identity()?);
         if self.pki.cert_names == Names::Host && !self.is_cookie_given() {
             // The library requires a list for such certificates. `connect` and `Cluster::members` add the members.
             // Without any name, it would reject a certificate before the name of its node is known.

@@ -28,7 +28,8 @@ pub(crate) fn unreachable(node: &Contact, error: &ConnectError) -> String {
             "; `distribute cookie show-fingerprint` compares cookies, and --cluster sets the name of the cluster"
         }
         ConnectError::Auth(AuthError::UnknownIssuer | AuthError::UnsupportedProtocol) => {
-            "; a cluster with a PKI needs --ca, --cert, --key and --name, and a gate needs --guest"
+            "; a cluster with a PKI needs --ca, --cert, --key and --name, or the --node-file of `distribute node new --tool`, \
+             and a gate needs --guest"
         }
         ConnectError::Auth(AuthError::NameMismatch) if matches!(node, Contact::Address(..)) => {
             "; with `--cert-names host`, give the host as it is in the name of the node"

@@ -259,6 +259,28 @@ If an argument begins with a quote or a byte order mark, the tool revokes the na
 without that character. Write the character as an escape to revoke only the name that has it. A name
 that begins with `-` must follow `--`.";
 
+pub(crate) const NODE_NEW: &str = "\
+Examples:
+  distribute node new cloud@203.0.113.10 --authority pki --out cloud.node
+  distribute node new ann@laptop --authority pki --join 203.0.113.10 --outbound-only --out ann.node
+  distribute node new admin@tool --authority pki --join 203.0.113.10 --tool --out admin.node
+  distribute node new shop@10.0.0.2 --cookie-file cluster.cookie --preset lan --out shop.node
+
+A program reads the file with `Node::from_file`, or with `Node::from_env` if
+DISTRIBUTE_NODE_FILE names it. The documentation of `Node::from_env` lists all its lines.
+
+With both --authority and --cookie-file, the node needs the cookie as a second factor.";
+
+pub(crate) const RELAY: &str = "\
+The relay is an ordinary member without an application. It is fully trusted, so keep the
+directory of the authority off its machine.
+
+If the machine does not have the address in the name of the node, as in most clouds, the
+relay listens on all addresses. It applies a renewed node file and a new revoked.pem
+without a restart.
+
+It logs to the standard error. RUST_LOG sets the filter, such as `distribute=debug`.";
+
 pub(crate) const OPTION_NODE: &str = "\
 Node to which the tool connects: `host:port` or `name@host:port`. The default port is
 4370.

@@ -21,8 +21,10 @@ mod guests;
 mod help;
 mod json;
 mod keys;
+mod node_files;
 mod output;
 mod queues;
+mod relay;
 mod remove;
 mod services;
 mod show;
@@ -31,7 +33,7 @@ mod top;
 
 use std::process::ExitCode;
 
-use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
+use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
 
 use crate::access::Access;
 use crate::cluster::Cluster;
@@ -58,6 +60,7 @@ Examples:
   distribute top                        live view of the cluster
   distribute doctor                     looks for faults and explains them
   distribute doctor home office         how two nodes are connected
+  distribute relay cloud.node           runs a relay for nodes behind NATs
   distribute --json members | jq        output for scripts
 
 Exit status:
@@ -212,6 +215,15 @@ enum Command {
         /// Examines only these nodes, and prints how they are connected to each other. The default is all members.
         nodes: Vec<String>,
     },
+    /// Creates an authority for certificates. Needs no cluster.
+    #[command(subcommand)]
+    Authority(node_files::AuthorityCommand),
+    /// Writes node files, and renews, revokes and lists their certificates. Needs no cluster.
+    #[command(subcommand)]
+    Node(node_files::NodeCommand),
+    /// Runs a member through which nodes behind NATs reach each other, until SIGTERM or Ctrl-C.
+    #[command(after_long_help = help::RELAY)]
+    Relay(relay::Relay),
     /// Creates and compares cookies. Needs no cluster.
     #[command(subcommand)]
     Cookie(change::CookieCommand),
@@ -258,7 +270,12 @@ enum Command {
 impl Command {
     /// The other commands must work while the settings in the environment are incomplete.
     fn needs_settings(&self) -> bool {
-        !matches!(self, Self::Completions { .. } | Self::Cookie(change::CookieCommand::New { .. }))
+        match self {
+            Self::Node(command) => matches!(command, node_files::NodeCommand::New(_)),
+            // A relay reads the settings as a node does.
+            Self::Relay(_) | Self::Completions { .. } | Self::Cookie(change::CookieCommand::New { .. }) => false,
+            _ => true,
+        }
     }
 
     /// Returns whether the command changes the cluster or reads values, which a guest cannot.
@@ -282,21 +299,19 @@ impl Command {
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> ExitCode {
     let matches = Arguments::command().get_matches();
-    let Arguments { mut access, json, command } =
+    let Arguments { access, json, command } =
         Arguments::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     let output = Output { json };
-    let completed = if command.needs_settings() { access.complete(&matches) } else { Ok(()) };
-    let done = match completed {
-        Ok(()) => run(access, command, &output).await,
-        failed => failed,
-    };
-    match done {
+    match run(access, command, &matches, &output).await {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => failure.report(),
     }
 }
 
-async fn run(access: Access, command: Command, output: &Output) -> Result<(), Failure> {
+async fn run(mut access: Access, command: Command, matches: &ArgMatches, output: &Output) -> Result<(), Failure> {
+    if command.needs_settings() {
+        access.complete(matches)?;
+    }
     if access.guest.is_some() && command.needs_member() {
         let reason = "this command changes the cluster or reads its values, so it needs the cookie instead of --guest";
         return Err(Failure::Failed(USAGE, reason.to_owned()));
@@ -304,6 +319,9 @@ async fn run(access: Access, command: Command, output: &Output) -> Result<(), Fa
     match command {
         Command::Guest(command) => return credentials::run(command, &access, output),
         Command::Cookie(command) => return change::cookie(&command, &access, output),
+        Command::Authority(command) => return command.run(&access, output),
+        Command::Node(command) => return command.run(&access, output),
+        Command::Relay(relay) => return relay.run(&access, matches, output).await,
         Command::Completions { shell } => {
             let mut script = Vec::new();
             clap_complete::generate(shell, &mut Arguments::command(), "distribute", &mut script);
@@ -353,6 +371,9 @@ async fn run(access: Access, command: Command, output: &Output) -> Result<(), Fa
             | Command::Doctor { .. }
             | Command::Cookie(_)
             | Command::Guest(_)
+            | Command::Authority(_)
+            | Command::Node(_)
+            | Command::Relay(_)
             | Command::Completions { .. } => {
                 unreachable!("handled above")
             }

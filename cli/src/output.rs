@@ -107,6 +107,14 @@ impl Output {
         }
     }
 
+    /// Prints the result of a command: a line of JSON, or some lines of text.
+    pub(crate) fn report(&self, fields: &Value, text: &str) -> Result<(), Failure> {
+        match self.json {
+            true => self.json_text(&fields.to_string()),
+            false => self.text(&text.lines().map(|line| format!("{}\n", printable(line))).collect::<String>()),
+        }
+    }
+
     /// Prints JSON and a line end. serde_json escapes only the control characters below the space.
     pub(crate) fn json_text(&self, json: &str) -> Result<(), Failure> {
         let mut text = String::with_capacity(json.len() + 1);

@@ -23,6 +23,7 @@ impl Access {
         self.settings = Settings::read(self.node_file.as_deref(), &mut self.variables()).map_err(invalid)?;
         let settings = &self.settings;
         self.shared_secrets = settings.flag(Setting::SharedSecrets).map_err(invalid)?.unwrap_or(false);
+        self.has_cluster = is_option("cluster") || settings.has(Setting::Cluster);
         if !is_option("cluster")
             && let Some(cluster) = settings.cluster().map_err(invalid)?
         {
@@ -47,6 +48,17 @@ impl Access {
             self.has_derived_contacts = true;
         }
         Ok(())
+    }
+
+    /// Returns the options that also apply to the node of a relay, as its settings.
+    pub(crate) fn options_of_node(&self, matches: &ArgMatches) -> Vec<(Setting, OsString)> {
+        let has_cluster = matches.value_source("cluster") == Some(ValueSource::CommandLine);
+        let options = [
+            (Setting::Cluster, has_cluster.then(|| self.cluster.clone().into())),
+            (Setting::CookieFile, self.cookie_file.clone().map(Into::into)),
+            (Setting::SharedSecrets, self.shared_secrets.then(|| "true".into())),
+        ];
+        options.into_iter().filter_map(|(setting, value)| Some((setting, value?))).collect()
     }
 
     /// Returns whether the name and the certificate in the settings are meant for the tool, and not for a member.

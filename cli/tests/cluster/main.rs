@@ -27,6 +27,7 @@ mod entities;
 mod feeds;
 mod guests;
 mod maintenance;
+mod node_files;
 mod node_settings;
 mod paths;
 mod queues;

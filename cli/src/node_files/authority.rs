@@ -1,0 +1,347 @@
+//! The directory of an authority. Users keep it, so each later release must read it.
+//!
+//! | file | content |
+//! |---|---|
+//! | `ca.pem`, `ca.key` | the certificate and the key of the authority |
+//! | `authority.json` | the [`Record`] of all certificates. It has each one before any node file does. |
+//! | `revoked.pem` | the revocation list, which follows from the record |
+//! | `lock` | empty; a command locks it |
+
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use data_encoding::{BASE64, HEXLOWER};
+use distribute::__companion::{Readers, certificate_uri, decode_text};
+use distribute::NodeName;
+use rcgen::{
+    BasicConstraints, CertificateParams, CertificateRevocationListParams, DistinguishedName, DnType,
+    ExtendedKeyUsagePurpose, IsCa, Issuer, KeyIdMethod, KeyPair, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256,
+    PublicKeyData, RevokedCertParams, SanType, SerialNumber,
+};
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivatePkcs8KeyDer};
+use serde::{Deserialize, Serialize};
+
+use super::{directory_of, file_failure, replace, usage};
+use crate::output::{FAILED, Failure};
+
+pub(super) const LIST_FILE: &str = "revoked.pem";
+const CERTIFICATE_FILE: &str = "ca.pem";
+const KEY_FILE: &str = "ca.key";
+const RECORD_FILE: &str = "authority.json";
+const LOCK_FILE: &str = "lock";
+
+const FORMAT: u32 = 1;
+
+/// Time by which a certificate begins before its issue, because clocks differ.
+const CLOCK_MARGIN: Duration = Duration::from_secs(86_400);
+
+/// The end of the year 9999, which means "never" in X.509 (RFC 5280, section 4.1.2.5).
+const NEVER: Seconds = Seconds(253_402_300_799);
+
+/// A time in seconds since 1970, up to [`NEVER`].
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(super) struct Seconds(u64);
+
+impl Seconds {
+    fn of(time: SystemTime) -> Self {
+        Self(time.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs()).min(NEVER)
+    }
+
+    fn duration(self) -> Duration {
+        Duration::from_secs(self.min(NEVER).0)
+    }
+}
+
+impl From<Seconds> for SystemTime {
+    fn from(seconds: Seconds) -> Self {
+        UNIX_EPOCH + seconds.duration()
+    }
+}
+
+/// Converts a time for rcgen, which does not export its type for dates.
+macro_rules! date {
+    ($seconds:expr) => {
+        rcgen::date_time_ymd(1970, 1, 1) + $seconds.duration()
+    };
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Record {
+    format: u32,
+    /// The common name. It is unique, so that nodes can tell the lists of two authorities apart.
+    subject: String,
+    /// The default for new nodes.
+    cluster: String,
+    list_number: u64,
+    issued: Vec<Issued>,
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Issued {
+    pub(super) name: NodeName,
+    /// In hexadecimal.
+    pub(super) serial: String,
+    pub(super) issued: Seconds,
+    pub(super) expires: Seconds,
+    pub(super) revoked: Option<Seconds>,
+}
+
+impl Issued {
+    pub(super) fn is_valid(&self) -> bool {
+        self.revoked.is_none() && SystemTime::now() <= SystemTime::from(self.expires)
+    }
+}
+
+/// The values for a node file, in base64.
+pub(super) struct Credentials {
+    pub(super) authority: String,
+    pub(super) certificate: String,
+    pub(super) key: String,
+    pub(super) list: String,
+    pub(super) expires: SystemTime,
+}
+
+/// An open directory. Other commands wait until it is dropped.
+pub(super) struct Authority {
+    directory: PathBuf,
+    record: Record,
+    certificate: CertificateDer<'static>,
+    key: KeyPair,
+    _lock: File,
+}
+
+impl Authority {
+    /// The directory appears whole.
+    pub(super) fn create(directory: &Path, cluster: &str) -> Result<(), Failure> {
+        let is_empty = || fs::read_dir(directory).is_ok_and(|mut entries| entries.next().is_none());
+        if directory.symlink_metadata().is_ok() && !is_empty() {
+            return Err(usage(format!("{} exists", directory.display())));
+        }
+        let failed = |error: std::io::Error| file_failure(directory, &error);
+        let draft = tempfile::tempdir_in(directory_of(directory)).map_err(failed)?;
+        #[cfg(unix)]
+        fs::set_permissions(&draft, std::os::unix::fs::PermissionsExt::from_mode(0o700)).map_err(failed)?;
+        let subject = format!("distribute authority {}", HEXLOWER.encode(&serial()?[..8]));
+        let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(unsigned)?;
+        let mut params = params_of_authority(&subject);
+        params.serial_number = Some(SerialNumber::from_slice(&serial()?));
+        params.not_before = date!(Seconds::of(SystemTime::now() - CLOCK_MARGIN));
+        params.not_after = date!(NEVER);
+        let certificate = params.self_signed(&key).map_err(unsigned)?.der().clone();
+        replace(&draft.path().join(KEY_FILE), &pem("PRIVATE KEY", &key.serialize_der()), Readers::Owner)?;
+        replace(&draft.path().join(CERTIFICATE_FILE), &pem("CERTIFICATE", &certificate), Readers::Unchanged)?;
+        let record =
+            Record { format: FORMAT, subject, cluster: cluster.to_owned(), list_number: 1, issued: Vec::new() };
+        let authority =
+            Self { directory: draft.path().to_owned(), record, certificate, key, _lock: lock(draft.path())? };
+        authority.save_record()?;
+        authority.save_list()?;
+        drop(authority);
+        fs::rename(&draft, directory).map_err(failed)
+    }
+
+    pub(super) fn open(directory: &Path) -> Result<Self, Failure> {
+        if matches!(directory.join(RECORD_FILE).try_exists(), Ok(false)) {
+            let hint = "`distribute authority new DIR` creates one";
+            return Err(usage(format!(
+                "{} is no authority, because it lacks {RECORD_FILE}; {hint}",
+                directory.display()
+            )));
+        }
+        let lock = lock(directory)?;
+        let record = read(directory, RECORD_FILE, parse_record)?;
+        let certificate = read(directory, CERTIFICATE_FILE, |text| {
+            CertificateDer::from_pem_slice(text.as_bytes()).map_err(|_| "it has no certificate in PEM".to_owned())
+        })?;
+        let key = read(directory, KEY_FILE, |text| {
+            let der = PrivatePkcs8KeyDer::from_pem_slice(text.as_bytes()).ok();
+            let key =
+                der.and_then(|der| KeyPair::try_from(&der).ok()).ok_or("it has no unencrypted PKCS#8 key in PEM")?;
+            let is_own = contains(&certificate, key.der_bytes()) && contains(&certificate, record.subject.as_bytes());
+            is_own.then_some(key).ok_or_else(|| format!("it does not belong to {CERTIFICATE_FILE} and {RECORD_FILE}"))
+        })?;
+        Ok(Self { directory: directory.to_owned(), record, certificate, key, _lock: lock })
+    }
+
+    pub(super) fn cluster(&self) -> &str {
+        &self.record.cluster
+    }
+
+    pub(super) fn issued(&self) -> &[Issued] {
+        &self.record.issued
+    }
+
+    pub(super) fn issue(&mut self, name: &NodeName, cluster: &str, lifetime: Duration) -> Result<Credentials, Failure> {
+        let now = SystemTime::now();
+        let serial = serial()?;
+        let expires = Seconds::of(now + lifetime);
+        let mut params = CertificateParams::default();
+        params.distinguished_name = common_name(name.local());
+        params.subject_alt_names = vec![SanType::URI(certificate_uri(&cluster, name).try_into().map_err(unsigned)?)];
+        params.is_ca = IsCa::ExplicitNoCa;
+        params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
+        params.use_authority_key_identifier_extension = true;
+        params.serial_number = Some(SerialNumber::from_slice(&serial));
+        // Nodes warn when a share of the whole period is left, so a short one gets a short margin.
+        params.not_before = date!(Seconds::of(now - CLOCK_MARGIN.min(lifetime / 2)));
+        params.not_after = date!(expires);
+        let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(unsigned)?;
+        let certificate = params.signed_by(&key, &self.issuer()).map_err(unsigned)?;
+        let serial = HEXLOWER.encode(&serial);
+        self.record.issued.push(Issued {
+            name: name.clone(),
+            serial,
+            issued: Seconds::of(now),
+            expires,
+            revoked: None,
+        });
+        self.save_record()?;
+        Ok(Credentials {
+            authority: BASE64.encode(&self.certificate),
+            certificate: BASE64.encode(certificate.der()),
+            key: BASE64.encode(&key.serialize_der()),
+            list: BASE64.encode(&self.sign_list()?),
+            expires: expires.into(),
+        })
+    }
+
+    /// Fails unless this authority has issued a certificate for the name, and has not revoked it.
+    pub(super) fn check_renewable(&self, certificate: &str, name: &NodeName) -> Result<(), String> {
+        let der = BASE64.decode(certificate.as_bytes()).unwrap_or_default();
+        let has_serial =
+            |issued: &&Issued| HEXLOWER.decode(issued.serial.as_bytes()).is_ok_and(|it| contains(&der, &it));
+        let remedy = "`distribute node new` writes a new file";
+        match self.issued().iter().find(has_serial) {
+            None => Err(format!("{} has no record of its certificate; {remedy}", self.directory.display())),
+            Some(issued) if issued.name != *name => Err(format!("its certificate is for {}; {remedy}", issued.name)),
+            Some(Issued { revoked: Some(_), .. }) => Err(format!("its certificate is revoked; {remedy}")),
+            Some(_) => Ok(()),
+        }
+    }
+
+    /// Returns whether a list in base64 is one in the form that [`issue`](Self::issue) returns.
+    pub(super) fn has_signed_list(&self, list: &str) -> bool {
+        BASE64.decode(list.as_bytes()).is_ok_and(|der| contains(&der, self.record.subject.as_bytes()))
+    }
+
+    /// Returns the number of the name's certificates. Repeating the call completes an interrupted one.
+    pub(super) fn revoke(&mut self, name: &NodeName) -> Result<usize, Failure> {
+        let now = Seconds::of(SystemTime::now());
+        let mut count = 0;
+        for issued in self.record.issued.iter_mut().filter(|issued| issued.name == *name) {
+            issued.revoked.get_or_insert(now);
+            count += 1;
+        }
+        self.record.list_number = self.record.list_number.saturating_add(1);
+        self.save_record()?;
+        self.save_list()?;
+        Ok(count)
+    }
+
+    fn issuer(&self) -> Issuer<'_, &KeyPair> {
+        Issuer::new(params_of_authority(&self.record.subject), &self.key)
+    }
+
+    fn sign_list(&self) -> Result<Vec<u8>, Failure> {
+        let entry = |issued: &Issued| {
+            Some(RevokedCertParams {
+                serial_number: HEXLOWER.decode(issued.serial.as_bytes()).ok()?.into(),
+                revocation_time: date!(issued.revoked?),
+                reason_code: None,
+                invalidity_date: None,
+            })
+        };
+        let list = CertificateRevocationListParams {
+            this_update: date!(Seconds::of(SystemTime::now())),
+            next_update: date!(NEVER),
+            crl_number: self.record.list_number.into(),
+            issuing_distribution_point: None,
+            revoked_certs: self.issued().iter().filter_map(entry).collect(),
+            key_identifier_method: KeyIdMethod::Sha256,
+        };
+        Ok(list.signed_by(&self.issuer()).map_err(unsigned)?.der().to_vec())
+    }
+
+    fn save_list(&self) -> Result<(), Failure> {
+        replace(&self.directory.join(LIST_FILE), &pem("X509 CRL", &self.sign_list()?), Readers::Unchanged)
+    }
+
+    fn save_record(&self) -> Result<(), Failure> {
+        let text = serde_json::to_string_pretty(&self.record).expect("a record has only texts and numbers");
+        replace(&self.directory.join(RECORD_FILE), &format!("{text}\n"), Readers::Unchanged)
+    }
+}
+
+fn parse_record(text: &str) -> Result<Record, String> {
+    let value: serde_json::Value = serde_json::from_str(text).map_err(|error| error.to_string())?;
+    if value["format"].as_u64().is_some_and(|format| format > FORMAT.into()) {
+        return Err("a later release has written it; update this tool".to_owned());
+    }
+    let record: Record = serde_json::from_str(text).map_err(|error| error.to_string())?;
+    // A revocation would silently omit such an entry.
+    let is_serial = |text: &str| HEXLOWER.decode(text.as_bytes()).is_ok_and(|serial| serial.len() == SERIAL_LEN);
+    match record.issued.iter().find(|issued| !is_serial(&issued.serial)) {
+        Some(issued) => Err(format!("a serial number of {} is damaged", issued.name)),
+        None => Ok(record),
+    }
+}
+
+fn read<T>(directory: &Path, name: &str, parse: impl FnOnce(&str) -> Result<T, String>) -> Result<T, Failure> {
+    let path = directory.join(name);
+    let bytes = fs::read(&path).map_err(|error| file_failure(&path, &error))?;
+    let text = decode_text(&bytes).ok_or_else(|| "it is not UTF-8".to_owned());
+    let parsed = text.and_then(|text| parse(text.trim_start_matches('\u{feff}')));
+    parsed.map_err(|reason| Failure::Failed(FAILED, format!("{}: {reason}", path.display())))
+}
+
+/// Keeps two commands from losing each other's entries.
+fn lock(directory: &Path) -> Result<File, Failure> {
+    let path = directory.join(LOCK_FILE);
+    // The directory may be a read-only backup.
+    let opened = File::create(&path).or_else(|error| File::open(&path).map_err(|_| error));
+    opened.and_then(|file| file.lock().map(|()| file)).map_err(|error| file_failure(&path, &error))
+}
+
+fn params_of_authority(subject: &str) -> CertificateParams {
+    let mut params = CertificateParams::default();
+    params.distinguished_name = common_name(subject);
+    params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+    params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+    params
+}
+
+fn common_name(name: &str) -> DistinguishedName {
+    let mut subject = DistinguishedName::new();
+    subject.push(DnType::CommonName, name);
+    subject
+}
+
+const SERIAL_LEN: usize = 16;
+
+/// Returns a random number whose DER has exactly these bytes: it is positive, and begins with no zero.
+fn serial() -> Result<[u8; SERIAL_LEN], Failure> {
+    let mut serial = [0; SERIAL_LEN];
+    getrandom::fill(&mut serial).map_err(|error| Failure::Failed(FAILED, format!("no random numbers: {error}")))?;
+    serial[0] = serial[0] & 0x3f | 0x40;
+    Ok(serial)
+}
+
+/// Finds a random value in DER, which needs no parser.
+fn contains(der: &[u8], value: &[u8]) -> bool {
+    !value.is_empty() && der.windows(value.len()).any(|window| window == value)
+}
+
+/// Encodes DER as PEM (RFC 7468).
+fn pem(label: &str, der: &[u8]) -> String {
+    let lines: String = der.chunks(48).map(|line| BASE64.encode(line) + "\n").collect();
+    format!("-----BEGIN {label}-----\n{lines}-----END {label}-----\n")
+}
+
+fn unsigned(error: rcgen::Error) -> Failure {
+    Failure::Failed(FAILED, format!("cannot sign: {error}"))
+}
