@@ -46,6 +46,9 @@ async fn main() -> ExitCode {
 async fn chat(builder: NodeBuilder, nick: String) -> Result<()> {
     let node = builder.start().await?;
     say!("node {}", node.name());
+    for (seed, error) in node.join_report().await.failed() {
+        say!("* still trying to reach {seed}: {}", explain(error));
+    }
     // A ready node has all names and groups.
     node.ready().await?;
     let inbox = node.mailbox::<Line>();
@@ -69,12 +72,8 @@ async fn chat(builder: NodeBuilder, nick: String) -> Result<()> {
                 None => break,
             },
             Some(change) = changes.next() => match change {
-                Event::Snapshot(members) => present.extend(members.iter().map(|member| nick_of(&node, member))),
-                Event::Change(GroupChange::Joined { member, .. }) => {
-                    let (mailbox_id, nick) = nick_of(&node, &member);
-                    say!("* {nick} is here");
-                    present.insert(mailbox_id, nick);
-                }
+                Event::Snapshot(members) => members.iter().for_each(|member| greet(&node, member, &mut present)),
+                Event::Change(GroupChange::Joined { member, .. }) => greet(&node, &member, &mut present),
                 Event::Change(GroupChange::Left { member, reason, .. }) => if let Some(nick) = present.remove(&member.mailbox) {
                     let how = if reason == LeaveReason::NodeDead { "was lost" } else { "has left" };
                     say!("* {nick} {how}");
@@ -114,12 +113,15 @@ async fn send(node: &Node, nick: &str, input: &str, own: &MailboxId) {
     }
 }
 
-/// Returns the nick of a mailbox in the room.
-fn nick_of(node: &Node, member: &GroupMember) -> (MailboxId, String) {
+/// Announces a mailbox in the room, and notes its nick.
+fn greet(node: &Node, member: &GroupMember, present: &mut HashMap<MailboxId, String>) {
     let entries = node.registry().entries();
     let mut owned = entries.iter().filter(|entry| entry.owner == member.mailbox);
-    let nick = owned.find_map(|entry| NICKS.suffix(&entry.name)).map(str::to_owned);
-    (member.mailbox.clone(), nick.unwrap_or_else(|| member.mailbox.node().name().to_string()))
+    let nick =
+        owned.find_map(|entry| NICKS.suffix(&entry.name)).unwrap_or_else(|| member.mailbox.node().name().as_str());
+    if present.insert(member.mailbox.clone(), nick.to_owned()).is_none() {
+        say!("* {nick} is here");
+    }
 }
 
 /// Runs a chat with three users on this host.
@@ -129,6 +131,7 @@ async fn demo() -> Result<()> {
     ann.expect("* ann is here").await?;
     let mut bob = cluster.start("two", &["--nick", "bob"]).await?;
     ann.expect("* bob is here").await?;
+    bob.expect("* ann is here").await?;
     let mut eve = cluster.start("three", &["--nick", "eve"]).await?;
     for other in [&mut ann, &mut bob] {
         other.expect("* eve is here").await?;

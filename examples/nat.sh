@@ -10,11 +10,10 @@
 cd "$(dirname "$0")/.."
 . examples/common/namespaces.sh
 . examples/common/programs.sh
+. examples/common/nats.sh
 
 if [ "${1-}" != --inside ]; then
-    require nft nftables
-    rules='table ip nat { chain out { type nat hook postrouting priority 100; masquerade fully-random; }; }'
-    require_namespaces NATs "echo '$rules' | nft -f -"
+    require_nats
     build_programs --bin node
     isolate examples/nat.sh --inside
 fi
@@ -22,39 +21,6 @@ fi
 . examples/common/cluster.sh
 
 has_ipv6 && any="[::]" || any=0.0.0.0
-
-# nat NAME PUBLIC-IP KIND: creates a private network of the hosts NAME-2 and NAME-3 behind a new NAT. An easy NAT uses the
-# same port for all destinations, and a hard one a random port for each.
-nat() {
-    local name=$1 ip=$2 random=
-    [ "$3" = easy ] || random=fully-random
-    remove "$name"
-    connect internet 203.0.113.254 "$name" "$ip"
-    router "$name"
-    ip netns exec "$name" nft -f - <<END
-table ip nat {
-    chain out { type nat hook postrouting priority 100; oifname "eth0" masquerade $random; }
-}
-END
-    firewall "$name"
-    for host in 2 3; do connect "$name" 192.168.1.1 "$name-$host" "192.168.1.$host"; done
-}
-
-# firewall NAME: drops connections from outside.
-firewall() {
-    ip netns exec "$1" nft -f - <<END
-table inet firewall {
-    chain input { type filter hook input priority 0; iifname "eth0" ct state new drop; }
-    chain forward { type filter hook forward priority 0; iifname "eth0" ct state new drop; }
-}
-END
-}
-
-# remove NAME: removes a NAT and its network.
-remove() {
-    local namespace
-    for namespace in "$1" "$1-2" "$1-3"; do ip netns delete "$namespace" 2>/dev/null || true; done
-}
 
 # Both public members have an IPv4 and an IPv6 address, which the others find by name.
 ip netns add internet
