@@ -63,8 +63,16 @@ fn is_path_failure(error: &ConnectError) -> bool {
             | ConnectError::CannotSend { .. }
             | ConnectError::WrongSource { .. }
             | ConnectError::Tunnel { .. }
-            // Another network may have the same private address. The node there may be this one, or in another cluster.
+            // Another network may have the same private address. The node there may be this one, or fail before it proves a name.
             | ConnectError::ToSelf
-            | ConnectError::Auth(AuthError::NameMismatch | AuthError::WrongCookie | AuthError::UnknownIssuer)
+            | ConnectError::Auth(
+                AuthError::NameMismatch
+                    | AuthError::WrongCookie
+                    | AuthError::UnknownIssuer
+                    | AuthError::UnsupportedProtocol
+                    | AuthError::InvalidCertificate
+                    | AuthError::Expired
+                    | AuthError::Revoked
+            )
     )
 }

@@ -145,6 +145,10 @@ impl NodeTask {
             Output::NotDialable { peer } => {
                 let error = ConnectError::OutboundOnly(peer.clone());
                 self.complete_connects(&peer, &Err(error));
+                // The session continues, because the peer may dial. It has requested its connection only once.
+                if self.shared.session(&peer).is_some_and(|session| session.is_pending()) {
+                    self.handle_session(sessions::Input::ConnectLater { peer });
+                }
             }
             Output::DialFailed { connection, peer } => {
                 let entry = self.entries.get(&connection);

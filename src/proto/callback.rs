@@ -137,6 +137,8 @@ struct Request {
     is_accepted: bool,
     /// The peer has refused the request once. It may not have known this node yet.
     was_refused: bool,
+    /// The end of the wait for the last relay, until the request has been repeated.
+    last_step: Option<Instant>,
 }
 
 impl Request {
@@ -190,10 +192,11 @@ impl CallBacks {
 
     pub(crate) fn handle_timeout(&mut self, now: Instant) {
         for name in self.steps.take_due(now) {
-            if self.requests.get(&name).is_some_and(|request| request.rest.is_empty()) {
-                self.next_mode(&name, now);
-            } else {
-                self.ask_next(&name, now);
+            let Some(request) = self.requests.get_mut(&name) else { continue };
+            match request.last_step.take().filter(|_| !request.is_accepted) {
+                _ if !request.rest.is_empty() => self.ask_next(&name, now),
+                Some(end) => self.ask_again(&name, end),
+                None => self.next_mode(&name, now),
             }
         }
     }
@@ -282,7 +285,17 @@ impl CallBacks {
         let dialled = BTreeSet::new();
         let asked = BTreeSet::new();
         let rest = VecDeque::new();
-        let request = Request { peer, mode, relays, rest, dialled, asked, is_accepted: false, was_refused: false };
+        let request = Request {
+            peer,
+            mode,
+            relays,
+            rest,
+            dialled,
+            asked,
+            is_accepted: false,
+            was_refused: false,
+            last_step: None,
+        };
         self.requests.insert(name.clone(), request);
         self.start(&name, mode, now);
     }
@@ -310,12 +323,21 @@ impl CallBacks {
             }
             return self.next_mode(name, now);
         };
-        self.steps.set(name, Some(now + if request.rest.is_empty() { self.step_timeout } else { NEXT_RELAY_AFTER }));
+        request.last_step = request.rest.is_empty().then(|| now + self.step_timeout);
+        self.steps.set(name, Some(now + NEXT_RELAY_AFTER));
         if self.connected.contains_key(&ShortId::of(&relay)) {
             return self.ask(name, relay);
         }
         request.dialled.insert(relay.name().clone());
         self.outputs.push_back(Output::Dial { peer: relay.name().clone(), urgent: true });
+    }
+
+    /// A relay ignores a request within [`REQUEST_INTERVAL`] of the previous one, whose connection may have ended already.
+    fn ask_again(&mut self, name: &NodeName, end: Instant) {
+        self.steps.set(name, Some(end));
+        for relay in self.requests.get(name).map(|request| request.asked.clone()).unwrap_or_default() {
+            self.ask(name, relay);
+        }
     }
 
     fn ask(&mut self, name: &NodeName, relay: NodeId) {

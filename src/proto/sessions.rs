@@ -74,6 +74,10 @@ pub(crate) enum Input {
         peer: NodeName,
         urgent: bool,
     },
+    /// Queued data still needs a connection after [`Output::NotDialable`]. The next attempt follows after a backoff.
+    ConnectLater {
+        peer: NodeName,
+    },
     /// The first unused session in [`Sessions::replaceable`], if there is one. A session is in use while calls,
     /// monitors or unread messages depend on it.
     ///
@@ -412,6 +416,7 @@ impl Sessions {
     pub(crate) fn handle(&mut self, input: Input, now: Instant) {
         match input {
             Input::Connect { peer, urgent } => self.connect(peer, urgent, now),
+            Input::ConnectLater { peer } => self.connect_later(peer, now),
             Input::Unused { session } => self.unused = session,
             Input::HelloReceived { connection, role, peer, reported } => {
                 self.resolve_generations(Newcomer { connection, role, peer, reported })
@@ -546,6 +551,26 @@ impl Sessions {
         let counters = record.counters();
         self.connections.insert(connection, peer.clone());
         self.outputs.push_back(Output::Dial { connection, peer, counters });
+    }
+
+    fn connect_later(&mut self, peer: NodeName, now: Instant) {
+        let record = self.record_mut(&peer);
+        record.is_dial_requested = true;
+        let due = match record.dial_after.filter(|after| *after > now) {
+            Some(after) => after,
+            None => self.back_off(&peer, now),
+        };
+        self.dials_due.insert((due, peer));
+    }
+
+    /// Counts a failure, and returns the time of the next attempt.
+    fn back_off(&mut self, name: &NodeName, now: Instant) -> Instant {
+        let Limits { min_backoff, max_backoff, .. } = self.limits;
+        let jitter = 0.5 + self.rng.f64() / 2.0;
+        let record = self.record_mut(name);
+        record.failures = record.failures.saturating_add(1);
+        let factor = 1u32 << record.failures.saturating_sub(1).min(16);
+        *record.dial_after.insert(now + min_backoff.saturating_mul(factor).min(max_backoff).mul_f64(jitter))
     }
 
     fn upgrade(&mut self, peer: NodeName, candidates: Option<Candidates>) {
@@ -868,8 +893,6 @@ impl Sessions {
     /// Starts the backoff. A dial that failed only because the session counts or the generation had changed is repeated
     /// at once. So is one whose HELLO exchange was too slow, if a session depends on it: the peer is reachable.
     fn on_dial_failed(&mut self, name: &NodeName, connection: ConnectionId, code: Option<CloseCode>, now: Instant) {
-        let Limits { min_backoff, max_backoff, .. } = self.limits;
-        let jitter = 0.5 + self.rng.f64() / 2.0;
         let record = self.record_mut(name);
         let is_needed = record.is_dial_requested && record.session.as_ref().is_some_and(|session| session.is_up);
         let is_transient =
@@ -881,10 +904,8 @@ impl Sessions {
             }
             return;
         }
-        record.failures = record.failures.saturating_add(1);
-        let factor = 1u32 << record.failures.saturating_sub(1).min(16);
-        let dial_after = now + min_backoff.saturating_mul(factor).min(max_backoff).mul_f64(jitter);
-        record.dial_after = Some(dial_after);
+        let dial_after = self.back_off(name, now);
+        let record = self.record_mut(name);
         if record.is_dial_requested
             && record.connections.iter().any(|connection| connection.state == State::Up && connection.is_outdated)
         {

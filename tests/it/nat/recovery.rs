@@ -116,7 +116,12 @@ async fn punched_connection_is_kept_after_short_outage() {
 /// Both have forgotten that they are outbound-only, so each dials an address in its own network.
 #[tokio::test(start_paused = true)]
 async fn dial_that_reaches_the_wrong_node_falls_back_to_a_relay() {
-    for (other_address, has_stranger) in [(2, false), (3, false), (3, true)] {
+    let other_cookie = distribute::Identity::from(distribute::Cookie::generate());
+    let ca = kit::ca::Ca::root("other");
+    let signed = ca.sign(&[], &["distribute://default/c@192.168.1.2:4370", "distribute://default/c@192.168.1.3:4370"]);
+    let certificate = distribute::Identity::from_pem_bytes(ca.root_pem(), signed.chain_pem(), signed.key_pem())
+        .certificate_names(distribute::trust::CertificateNames::Uri);
+    for (other_address, stranger) in [(2, None), (3, None), (3, Some(other_cookie)), (3, Some(certificate))] {
         let world = World::with_fallback(540);
         let relays = public(&world, 1, &Config::default()).await;
         let homes = [HOME, OFFICE].map(|host| world.network.nat(ip(host), Nat::easy()));
@@ -127,12 +132,55 @@ async fn dial_that_reaches_the_wrong_node_falls_back_to_a_relay() {
             serve(&node);
             within(secs(30), node.ready()).await.unwrap();
             nodes.push(node);
-            if has_stranger {
-                let stranger = world.builder_on(&home.host(private(other)), "c").cookie(distribute::Cookie::generate());
+            if let Some(identity) = &stranger {
+                let stranger =
+                    Node::member(format!("c@{}", private(other)), identity.clone()).network(&home.host(private(other)));
                 strangers.push(stranger.start().await.unwrap());
             }
         }
         within(secs(10), nodes[0].membership().wait_for_alive(3)).await.unwrap();
         connects(&nodes[0], &nodes[1], false).await;
     }
+}
+
+/// Starts one relay, and two nodes behind hard NATs that have called each other.
+async fn with_one_relay(world: &World, config: Config) -> (Vec<Node>, Node, Node) {
+    let relays = public(world, 1, &config).await;
+    let home = |host| world.network.nat(ip(host), Nat::hard());
+    let a = inside_with(world, &home(HOME), private(2), "a", config.clone()).await;
+    let b = inside_with(world, &home(OFFICE), private(2), "b", config).await;
+    within(secs(30), reach(&a, &b)).await;
+    (relays, a, b)
+}
+
+/// The relay ignores a second request within a second, as after two renewals of a certificate.
+#[tokio::test(start_paused = true)]
+async fn only_relay_arranges_two_connections_in_quick_succession() {
+    let world = World::new(541);
+    let (_relays, a, b) = with_one_relay(&world, config_without_probes()).await;
+    for _ in 0..3 {
+        a.disconnect(b.name()).await;
+        assert_eq!(a.call(b.name(), ECHO, 7).timeout(secs(2)).await, Ok(7));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn message_of_an_idle_session_arrives_after_its_relay_has_failed_for_a_while() {
+    let world = World::new(542);
+    let mut config = config_without_probes();
+    config.idle_timeout = secs(5);
+    let (_relays, a, b) = with_one_relay(&world, config).await;
+    let mut mailbox = b.mailbox::<u64>();
+    let address = mailbox.address().bind(&a);
+    address.send(1).await.unwrap();
+    assert_eq!(within(secs(5), mailbox.recv()).await, Some(1));
+    sleep(secs(20)).await;
+    assert_eq!(route(&a, &b), None);
+    assert!(a.sessions().contains(&b.id()));
+
+    world.network.cut(ip(1), ip(OFFICE));
+    address.send(2).await.unwrap();
+    sleep(secs(4)).await;
+    world.network.heal_all();
+    assert_eq!(within(secs(15), mailbox.recv()).await, Some(2));
 }
