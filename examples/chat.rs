@@ -91,7 +91,7 @@ async fn print_lines(mut inbox: Mailbox<Line>) {
     while let Some(Line { nick, text, is_private }) = inbox.recv().await {
         let missed = inbox.take_missed();
         if missed > 0 {
-            say!("* {missed} lines of {nick} are missing");
+            say!("* {missed} lines are missing");
         }
         if is_private { say!("{nick} to you: {text}") } else { say!("{nick}: {text}") }
     }

@@ -266,7 +266,7 @@ fn route(cluster: &Cluster, from: &NodeName, session: &SessionInfo) -> Option<Fi
         return Some(Finding::new(severity, "unreachable-pair", pair, text, advice));
     }
     let advice = "A relayed connection works, but is slower and loads the relay. If it stays relayed, forward a UDP port to \
-                  one of the nodes, use the public address in its name, and omit `outbound_only`.";
+                  one of the nodes, use the public address in its name, and do not make it outbound-only.";
     Some(Finding::new(Note, "relayed", pair, text, advice))
 }
 
@@ -327,7 +327,9 @@ fn condition(name: &NodeName, report: &Report) -> Vec<Finding> {
     };
     if !info.ready {
         let text = "it is not ready: it waits for the names and groups of the cluster".to_owned();
-        add(Problem, "not-ready", text, "Check its seeds, and `NodeBuilder::bootstrap_expect`.");
+        let advice = "Check its seeds. A new cluster waits for all of them, or for the number of nodes in \
+                      DISTRIBUTE_BOOTSTRAP_EXPECT or `NodeBuilder::bootstrap_expect`.";
+        add(Problem, "not-ready", text, advice);
     }
     for limit in &info.limits {
         let LimitUsage { setting, used, max, exceeded, .. } = limit;

@@ -90,7 +90,8 @@ impl AuthorityCommand {
         let shown = directory.display();
         let text = format!(
             "Created an authority for the cluster `{}` in {shown}. It does not expire.\n\
-             Its owner can pose as any node, so keep it off the machines of the nodes, and back it up.\n\
+             Its owner can pose as any node, so keep it off the machines of the nodes.\n\
+             Back it up after each change, because it can revoke only the certificates that it knows.\n\
              Next: distribute node new NAME@HOST --authority {shown} --out FILE",
             access.cluster
         );

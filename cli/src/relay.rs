@@ -53,19 +53,17 @@ impl Relay {
             return Err(invalid(settings.invalid(Setting::Tunnels, "a node behind a tunnel cannot be a relay")));
         }
         let builder = settings.builder().map_err(invalid)?;
-        match builder.node_name().filter(|name| !settings.has(Setting::Bind) && has_foreign_address(name)) {
-            Some(name) => {
-                let address = all_addresses(name.port());
-                Ok(builder.bind(address))
-            }
+        match builder.node_name().filter(|_| !settings.has(Setting::Bind)).and_then(address_of_relay) {
+            Some(address) => Ok(builder.bind(address)),
             None => Ok(builder),
         }
     }
 }
 
-/// Returns whether a name has an IP address that this machine lacks. Most clouds translate the public address.
-fn has_foreign_address(name: &NodeName) -> bool {
-    name.host().parse::<IpAddr>().is_ok_and(|ip| UdpSocket::bind((ip, 0)).is_err())
+/// Returns the address that a relay binds if this machine lacks the one in its name. Most clouds translate the public address.
+pub(crate) fn address_of_relay(name: &NodeName) -> Option<SocketAddr> {
+    let is_foreign = name.host().parse::<IpAddr>().is_ok_and(|ip| UdpSocket::bind((ip, 0)).is_err());
+    is_foreign.then(|| all_addresses(name.port()))
 }
 
 fn start_logs() -> Result<(), Failure> {

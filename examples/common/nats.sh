@@ -37,5 +37,7 @@ END
 # remove NAME: removes a NAT and its network.
 remove() {
     local namespace
+    # The devices of a deleted namespace disappear only later.
+    ip -n internet link delete "to-$1" 2>/dev/null || true
     for namespace in "$1" "$1-2" "$1-3"; do ip netns delete "$namespace" 2>/dev/null || true; done
 }

@@ -98,7 +98,7 @@ impl NodeOptions {
             Cookie::load_or_generate(file)?;
         }
         Node::from_settings(self.0.iter().cloned()).map_err(|error| {
-            let option = SETTINGS.into_iter().find(|(_, name)| error.name() == Some(name));
+            let option = SETTINGS.into_iter().find(|(_, name)| error.name() == Some(name) && self.get(name).is_some());
             option.map_or_else(|| error.to_string(), |(option, _)| format!("{option}: {error}")).into()
         })
     }

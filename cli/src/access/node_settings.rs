@@ -12,6 +12,7 @@ use distribute::trust::CertificateNames;
 use super::{Access, Names, invalid, trimmed};
 use crate::contact::Contact;
 use crate::output::Failure;
+use crate::relay::address_of_relay;
 
 impl Access {
     /// Fills the options that the command line lacks.
@@ -86,7 +87,8 @@ fn contacts(settings: &Settings) -> Result<Vec<Contact>, SettingsError> {
     if let Some(name) = settings.name()?.filter(|_| !roles.is_outbound_only && !roles.is_tool) {
         contacts.extend((name.port() != 0).then(|| Contact::from(&name)));
         // A host may not reach its own forwarded port.
-        contacts.extend(settings.bind(&name)?.filter(|address| address.port() != 0).map(on_this_host));
+        let bound = settings.bind(&name)?.or_else(|| address_of_relay(&name));
+        contacts.extend(bound.filter(|address| address.port() != 0).map(on_this_host));
         contacts.extend(settings.advertised(&name)?.into_iter().map(Contact::from));
     }
     for seed in settings.seeds()?.into_iter().chain(settings.dns_names()?) {

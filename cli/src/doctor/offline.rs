@@ -20,8 +20,9 @@ pub(super) fn excuse(findings: &mut BTreeSet<Finding>, offline: &[&str]) {
         "no-response" | "suspected" => !offline.contains(&finding.subject.as_str()),
         _ => true,
     });
-    let text =
-        "it is outbound-only and does not respond: its host sleeps or has no network, or its process has stopped";
-    let advice = "It returns by itself when it runs and has a network. `distribute force-leave` removes a dead member.";
+    let text = "it is outbound-only and does not respond: its host sleeps or has no network, its process has stopped, \
+         or it is revoked";
+    let advice = "It returns by itself when it runs and has a network. `distribute force-leave` removes a dead member. \
+                  A revoked node can still reach the members that lack the new list.";
     findings.extend(offline.iter().map(|name| Finding::new(Note, "offline", name, text, advice)));
 }

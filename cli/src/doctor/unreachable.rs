@@ -72,7 +72,7 @@ pub(super) async fn unreachable(access: &Access, name: &Contact, error: &Connect
         ConnectError::Auth(error @ AuthError::Revoked) => problem(
             "wrong-credentials",
             &error.to_string(),
-            "If that is intended, stop the node. Otherwise unblock its key on the members, or give it a new certificate.",
+            "If that is intended, check that each member has the new list. Otherwise unblock its key on the members, or give it a new certificate.",
         ),
         ConnectError::Auth(error) => problem(
             "wrong-credentials",

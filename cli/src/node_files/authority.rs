@@ -121,6 +121,9 @@ impl Authority {
         if directory.symlink_metadata().is_ok() && !is_empty() {
             return Err(usage(format!("{} exists", directory.display())));
         }
+        if directory.file_name().is_none() || !directory_of(directory).is_dir() {
+            return Err(usage(format!("{} is no new name in an existing directory", directory.display())));
+        }
         let failed = |error: std::io::Error| file_failure(directory, &error);
         let draft = tempfile::tempdir_in(directory_of(directory)).map_err(failed)?;
         #[cfg(unix)]

@@ -13,6 +13,7 @@ use crate::access::{Access, invalid, node_name, trimmed};
 use crate::output::{Failure, Output, time};
 
 #[derive(Args)]
+#[command(mut_arg("duration", |expires| expires.requires("authority")))]
 pub(crate) struct New {
     /// Name of the node. Others dial its host, as in `cloud@203.0.113.10`, unless it is outbound-only, as in `ann@laptop`.
     #[arg(value_name = "NODE", value_parser = node_name)]
@@ -31,6 +32,9 @@ pub(crate) struct New {
     /// A member through which the node joins: `host`, `host:port` or its name. May be repeated.
     #[arg(long, value_name = "SEED")]
     join: Vec<String>,
+    /// The number of nodes that start the cluster without waiting for all seeds. Use 1 for each of several relays.
+    #[arg(long, value_name = "NODES")]
+    bootstrap_expect: Option<usize>,
     /// Other nodes cannot dial this one, for example because it is behind a NAT.
     #[arg(long)]
     outbound_only: bool,
@@ -132,6 +136,7 @@ impl New {
             (Setting::Cluster, cluster.to_owned()),
             (Setting::Role, roles.join(",")),
             (Setting::Seeds, list(&self.join)),
+            (Setting::BootstrapExpect, self.bootstrap_expect.map(|nodes| nodes.to_string()).unwrap_or_default()),
             (Setting::Bind, list(self.bind.as_slice())),
             (Setting::Advertise, list(&self.advertise)),
             (Setting::Tunnels, list(&self.tunnel)),

@@ -90,6 +90,8 @@ fn mistake_changes_no_file_and_issues_no_certificate() {
         ("node new b@0.0.0.0 --authority pki --out b.node", "cannot dial"),
         ("node new b@h --authority pki --join h:port --out b.node", "DISTRIBUTE_SEEDS"),
         ("node new o'b@h --authority pki --out b.node", "quotes"),
+        ("node new b@h -c cookie --expires 1d --out b.node", "--authority"),
+        ("authority new missing/pki", "existing directory"),
         ("node renew a.node --authority pki", "only a file from"),
         ("node revoke a@h --authority pki", "no certificate"),
         ("relay", "distribute node new"),

@@ -172,3 +172,15 @@ async fn damaged_file_delays_no_change_of_the_other_one() {
     assert_ne!(site.a.trust().fingerprint(), key);
     assert!(site.fault().is_some());
 }
+
+/// `EnvironmentFile` turns the relative line of a node file into a variable.
+#[test]
+fn awaited_list_in_the_working_directory_causes_a_warning() {
+    let (log, _capture) = Log::capture(Level::WARN);
+    let text = text_of_a(&Ca::root("shop"));
+    let directory = tempfile::tempdir().unwrap();
+    Node::from_file(write_secret(directory.path(), "a.node", &text)).map(drop).unwrap();
+    Node::from_settings(text.lines().filter_map(|line| line.split_once('='))).map(drop).unwrap();
+    let path = std::path::absolute("revoked.pem").unwrap();
+    assert_eq!(log.only("revocations are expected in the working directory").field("path"), path.display().to_string());
+}

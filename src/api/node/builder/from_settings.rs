@@ -72,7 +72,7 @@ impl Node {
     /// owner may have access to a file that contains a cookie, a key, or a URL with a password or a query.
     ///
     /// A file with only plain lines also works with `docker --env-file`, systemd's `EnvironmentFile` and `kubectl create
-    /// secret --from-env-file`, if it contains its credentials or has absolute paths. Prefer to mount it, because `docker
+    /// secret --from-env-file`, if all its paths are absolute, including that of `DISTRIBUTE_CRL`. Prefer to mount it, because `docker
     /// inspect` shows variables, and child processes inherit them.
     ///
     /// # Renewals and revocations

@@ -9,6 +9,7 @@ use super::file::exposure;
 use super::values::Value;
 use super::{Setting, Settings};
 use crate::error::{IdentityError, SettingsError};
+use crate::event_log::target;
 use crate::identity::{CertificateNames, Cookie, Identity, MAX_PEM, Pem, PemText};
 
 /// A credential, which one setting has as a path and another one as its content.
@@ -95,6 +96,19 @@ impl Settings {
         let key = self.pem_text(KEY, &|path| PemText::read_key(path, is_shared))?;
         let authorities = self.pem_text(AUTHORITIES, &|path| PemText::read(path, MAX_PEM))?;
         Ok(Pem::new(authorities, certificate, key, is_shared))
+    }
+
+    /// Says where the first list of revocations must appear. A copy in another place would silently have no effect.
+    pub(super) fn log_awaited_list(&self) {
+        let Some(value) = self.get(Setting::Crl) else { return };
+        let Some(path) = value.path().ok().filter(|path| !path.exists()) else { return };
+        let path = path.display();
+        if value.is_relative_variable() {
+            let hint = "give DISTRIBUTE_CRL an absolute path, or name the node file in DISTRIBUTE_NODE_FILE";
+            tracing::warn!(target: target::TRUST, %path, hint, "revocations are expected in the working directory");
+        } else {
+            tracing::info!(target: target::TRUST, %path, "revocations are expected in this file");
+        }
     }
 
     /// Returns the files from which certificates and revocation lists come.

@@ -44,9 +44,14 @@ impl Renewal {
     /// Returns `None` if no file can change the certificates.
     pub(crate) fn new(settings: &Settings, applied: &Pem) -> Option<Self> {
         let files = Files { settings: settings.clone(), applied: applied.clone(), hash: None, failure: None };
-        // A pipe has its content only once.
         let paths = settings.certificate_files();
-        (!paths.is_empty() && !paths.iter().any(|path| is_pipe(path))).then_some(Self { files: Some(files) })
+        // A pipe has its content only once.
+        if let Some(pipe) = paths.iter().find(|path| is_pipe(path)) {
+            tracing::warn!(target: target::TRUST, path = %pipe.display(), "a setting is a pipe, so renewals and revocations need a restart");
+            return None;
+        }
+        settings.log_awaited_list();
+        (!paths.is_empty()).then_some(Self { files: Some(files) })
     }
 
     pub(crate) fn spawn(self, node: Arc<Shared>) {

@@ -76,6 +76,10 @@ impl Value {
         }
     }
 
+    pub(super) fn is_relative_variable(&self) -> bool {
+        matches!(self.origin, Origin::Variable) && self.text().is_ok_and(|text| Path::new(text).is_relative())
+    }
+
     /// Returns an absolute path, so that it stays valid if the program changes its directory.
     pub(super) fn path(&self) -> Result<PathBuf, SettingsError> {
         let path = match &self.content {
