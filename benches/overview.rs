@@ -1,12 +1,10 @@
-//! Plain `cargo bench`: short runs of the main comparisons. It needs no root, and skips parts that the machine cannot run.
+//! Plain `cargo bench`: the table of the example `bench`, and then short runs of the main comparisons. It needs no root.
 //!
-//! Each part is another benchmark, which this program builds and runs through cargo.
+//! Each comparison is another benchmark, which this program builds and runs through cargo after that table.
 
 use std::path::Path;
 use std::process::{Command, ExitCode};
 use std::time::Instant;
-
-use measure::{emulator, nats_server};
 
 const OTHERS: &str = "benches/README.md lists the other benchmarks. `cargo bench --bench NAME` runs one in full.";
 
@@ -14,8 +12,6 @@ struct Part {
     subject: &'static str,
     bench: &'static str,
     arguments: &'static str,
-    /// Fails with the reason to skip the part.
-    check: fn() -> Result<(), String>,
 }
 
 const PARTS: [Part; 4] = [
@@ -23,48 +19,39 @@ const PARTS: [Part; 4] = [
         subject: "calls on loopback, compared with tarpc, tonic and raw quinn",
         bench: "ordinary",
         arguments: "--loopback --rounds 5",
-        check: || Ok(()),
     },
     Part {
         subject: "messages and broadcasts on loopback, compared with NATS",
         bench: "messages",
         arguments: "struct --loopback --rounds 5",
-        check: check_nats,
     },
     Part {
         subject: "feeds on loopback, compared with NATS",
         bench: "messages",
         arguments: "feeds --loopback --rounds 3",
-        check: check_nats,
     },
     Part {
         subject: "calls across a lossy network, compared with tarpc",
         bench: "wan",
         arguments: "alone,1 upload,1 --rounds 1",
-        check: emulator::check_machine,
     },
 ];
-
-fn check_nats() -> Result<(), String> {
-    nats_server::find_server().ok_or(nats_server::MISSING)?;
-    Ok(())
-}
 
 fn main() -> ExitCode {
     if std::env::args().skip(1).any(|argument| argument != "--bench") {
         eprintln!("Plain `cargo bench` takes no arguments. {OTHERS}");
         return ExitCode::FAILURE;
     }
-    if !build() {
+    println!("Messages, calls and streams on loopback\n$ cargo run --release --bin bench");
+    let own = Command::new(env!("CARGO_BIN_EXE_bench")).status().expect("cannot run the example");
+    if !own.success() || !build() {
         return ExitCode::FAILURE;
     }
     let started = Instant::now();
     let mut code = ExitCode::SUCCESS;
     for (at, part) in PARTS.iter().enumerate() {
         println!("\n[{}/{}] {}", at + 1, PARTS.len(), part.subject);
-        if let Err(reason) = (part.check)() {
-            println!("skipped: {reason}");
-        } else if !run(part) {
+        if !run(part) {
             code = ExitCode::FAILURE;
         }
     }
@@ -75,11 +62,11 @@ fn main() -> ExitCode {
     code
 }
 
-/// Builds the parts that can run, in parallel.
+/// Builds the parts in parallel.
 fn build() -> bool {
-    println!("Building the benchmarks. They then run for several minutes.");
+    println!("\nBuilding the comparisons with other products. They then run for several minutes.");
     let mut cargo = cargo_bench();
-    for part in PARTS.iter().filter(|part| (part.check)().is_ok()) {
+    for part in &PARTS {
         cargo.args(["--bench", part.bench]);
     }
     cargo.arg("--no-run").status().expect("cannot run cargo").success()
@@ -94,10 +81,9 @@ fn run(part: &Part) -> bool {
 
 /// Returns a command that reuses the dependencies of this program.
 fn cargo_bench() -> Command {
-    let parent = |directory| Path::new(directory).parent().unwrap();
     let mut cargo = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
-    cargo.current_dir(parent(env!("CARGO_MANIFEST_DIR")));
-    cargo.args(["bench", "--target-dir"]).arg(parent(env!("CARGO_TARGET_TMPDIR")));
+    cargo.current_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("../.."));
+    cargo.args(["bench", "--target-dir"]).arg(Path::new(env!("CARGO_TARGET_TMPDIR")).parent().unwrap());
     // Cargo has set these variables for this program. Build scripts that watch them would run again.
     for (name, _) in std::env::vars_os() {
         let text = name.to_string_lossy();

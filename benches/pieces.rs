@@ -1,6 +1,6 @@
 //! Microbenchmarks of the path of a message: encoding, framing, flow control and local mailboxes.
 //!
-//! `cargo bench --bench pieces`. The benchmark `traffic` compares complete messages and calls with raw quinn.
+//! `cargo bench --bench pieces`. The benchmark `ordinary` compares complete calls with raw quinn.
 
 use std::fmt::Debug;
 

@@ -13,7 +13,7 @@ cd "$(dirname "$0")/.."
 
 if [ "${1-}" != --inside ]; then
     require_nats
-    build_programs --workspace --bin distribute --bin chat --bin node
+    build_programs --workspace --bin distribute --bin bench --bin chat --bin node
     isolate examples/homes.sh --inside
 fi
 
@@ -30,7 +30,7 @@ commands() {
     awk -v text="$1" '/^```sh/ { block = ""; inside = 1; next }
         /^```/ && inside { inside = 0; if (index(block, text)) { printf "%s", block; found = 1; exit } }
         inside { block = block $0 "\n" }
-        END { exit !found }' "$chapter" | sed "s/203\.0\.113\.10/$public/; s/^cargo run --bin \([a-z]*\) --/\1/"
+        END { exit !found }' "$chapter" | sed "s/203\.0\.113\.10/$public/; s/^cargo run .*--bin \([a-z]*\) --/\1/"
 }
 
 # operate TEXT [PREFIX]..: runs a block in the directory of the operator, and keeps its output in $work/output.
@@ -95,6 +95,21 @@ has_route() {
     grep -q "$2" "$work/output"
 }
 
+# measure ROUTE [SED]: runs the benchmark beside the chat. The expression changes its commands.
+measure() {
+    local commands
+    commands=$(commands "--bin bench" | sed "${2-}")
+    (cd "$work/operator" && exec ip netns exec office-2 bash -c "exec $(head -n 1 <<<"$commands")") >"$work/bench.log" 2>&1 &
+    pid[bench]=$!
+    (cd "$work/operator" && ip netns exec home-2 bash -c "$(tail -n 1 <<<"$commands") --seconds 0.2") >"$work/output" 2>&1 ||
+        fail "bench: $(cat "$work/output")"
+    grep -q "^route  *$1" "$work/output" || fail "the route of bench is not $1: $(cat "$work/output")"
+    kill -TERM "${pid[bench]}"
+    wait "${pid[bench]}" || fail "the waiting side ended with $?"
+    unset "pid[bench]"
+    tells ann bob
+}
+
 # cloud NAME PUBLIC-IP: a machine behind a NAT that forwards the port of the relay to it.
 cloud() {
     nat "$1" "$2" easy
@@ -127,6 +142,9 @@ launch cloud
 chat
 said cloud "Open UDP port 4370" || fail "the relay does not name its port"
 within 30 "doctor finds a direct route" has_route "--node-file ann.node doctor" direct
+measure direct
+(cd "$work/cloud" && ip netns exec cloud-2 distribute --node-file cloud.node members) >"$work/output" 2>&1 ||
+    fail "the tool does not reach the relay on its own machine: $(cat "$work/output")"
 say "With a cookie, easy NATs and a relay that starts last, ann and bob chat directly."
 crash ann bob
 stop_relay
@@ -149,6 +167,12 @@ deliver cloud ann bob
 launch cloud ann bob
 chat
 within 30 "doctor finds a relayed route" has_route "--node-file admin.node doctor" relayed
+for node in ann@laptop bob@desktop; do
+    options=(--authority pki --join "$public" --outbound-only --out "bench-${node%@*}.node")
+    (cd "$work/operator" && distribute node new "bench-$node:4371" "${options[@]}") >/dev/null
+done
+measure relayed 's/--node-file \([a-z.]*\) --name [^ ]*/--node-file bench-\1/'
+grep -q "a relay forwards at most" "$work/output" || fail "bench does not mention the limit of the relay"
 say "With certificates and hard NATs, they chat through the relay."
 crash ann bob
 
@@ -170,6 +194,14 @@ for node in ann cloud bob; do
     within 30 "ann calls" has_called $(($(calls) + 100))
     deliver "$node"
     within 20 "$node applies its certificate" said "$node" "trust changed"
+done
+# Both homes at once, and as often as the nodes read their files.
+changes() { grep -c "trust changed" "$work/$1.log"; }
+has_changed() { (($(changes "$1") >= $2)); }
+for round in 2 3 4 5; do
+    for node in ann bob; do (cd "$work/operator" && distribute node renew "$node.node" --authority pki) >/dev/null; done
+    deliver ann bob
+    for node in ann bob; do within 20 "$node applies its certificate" has_changed "$node" "$round"; done
 done
 within 30 "ann calls" has_called $(($(calls) + 300))
 rm "$work/loading"
@@ -208,6 +240,23 @@ launch cloud
 for node in ann bob; do within 90 "$node finds the relay again" said cloud "session started peer=$node@"; done
 tells ann bob
 say "They find the relay after that name has changed its address."
+crash ann bob
+stop_relay
+
+reset
+cloud sky 203.0.113.30
+machine[cloud]=sky-2
+both="--join 203.0.113.20 --join 203.0.113.30"
+(
+    cd "$work/operator"
+    distribute cookie new cluster.cookie
+    distribute node new sky@203.0.113.30 $both --bootstrap-expect 1 --out cloud.node
+    for node in ann bob; do distribute node new "$node@pc" $both --outbound-only --out "$node.node"; done
+) >/dev/null
+deliver cloud ann bob
+launch cloud ann bob
+chat
+say "They chat after a start with only one of two relays."
 crash ann bob
 stop_relay
 

@@ -4,9 +4,14 @@ use std::fs;
 use std::io::Read;
 use std::process::{Child, Command, Stdio};
 
-pub const HEADER: &str = "\
-| workload | library | instructions | packets | system calls | page faults |
-|---|---|---:|---:|---:|---:|";
+use crate::table::Table;
+
+pub fn start_table() -> Table {
+    let figures = [("instructions", 0), ("packets", 8), ("system calls", NO_PERF.len()), ("page faults", 0)];
+    Table::start(&[("workload", 40), ("library", 10)], &figures)
+}
+
+const NO_PERF: &str = "needs `perf` and root";
 
 /// Sums over several processes, which run at full speed.
 pub struct Counts {
@@ -31,11 +36,12 @@ impl Counts {
         }
     }
 
-    pub fn print(&self, workload: &str, library: &str, instructions: f64) {
+    pub fn print(&self, table: &Table, workload: &str, library: &str, instructions: f64) {
         let Self { packets, system_calls, page_faults } = self;
-        let system_calls =
-            system_calls.map_or_else(|| "needs `perf` and root".to_owned(), |calls| format!("{calls:.3}"));
-        println!("| {workload} | {library} | {instructions:.0} | {packets:.3} | {system_calls} | {page_faults:.3} |");
+        let system_calls = system_calls.map_or_else(|| NO_PERF.to_owned(), |calls| format!("{calls:.3}"));
+        let figures =
+            [format!("{instructions:.0}"), format!("{packets:.3}"), system_calls, format!("{page_faults:.3}")];
+        table.print([workload.to_owned(), library.to_owned()].into_iter().chain(figures));
     }
 }
 

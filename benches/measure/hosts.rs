@@ -7,10 +7,10 @@ use std::path::Path;
 use std::process::Command;
 
 /// Set in the processes that run in a namespace: the address of this end.
-const OWN_ADDRESS: &str = "TRAFFIC_ADDRESS";
+const OWN_ADDRESS: &str = "MEASURE_ADDRESS";
 
 /// Set in the near namespace: the command that enters the far one.
-const FAR_COMMAND: &str = "TRAFFIC_FAR";
+const FAR_COMMAND: &str = "MEASURE_FAR";
 
 /// Reserved for documentation (RFC 5737).
 pub(crate) const NEAR: &str = "192.0.2.1";

@@ -12,5 +12,7 @@ pub mod nats_server;
 pub mod ratios;
 pub mod raw;
 pub mod rounds;
+pub mod table;
+pub mod tcp;
 
 pub use kit::figures;

@@ -2,8 +2,7 @@
 
 use crate::figures::percentile;
 
-/// Style sheet of all charts.
-pub const STYLE: &str = include_str!("chart.css");
+const STYLE: &str = include_str!("chart.css");
 
 /// The bars of one workload, each with its name and its quartiles.
 pub struct Bars {

@@ -10,6 +10,7 @@ use measure::child::Process;
 use measure::hosts;
 use measure::ratios::{self, quartiles};
 use measure::rounds::take_turns;
+use measure::table::{RATIO, Table};
 
 pub(crate) use self::peer::run_child;
 use self::peer::{Request, Setup};
@@ -64,40 +65,50 @@ impl FeedFanout {
     }
 }
 
-pub(crate) fn run(server: &nats::Server, rounds: usize) {
-    println!("| figure | feed | NATS | ratio (quartiles) |\n|---|---:|---:|---:|");
+pub(crate) fn run(server: Option<&nats::Server>, rounds: usize) {
+    let table = Table::start(&[("figure", 30)], &[("feed", 9), ("NATS", 9), ("ratio (quartiles)", RATIO)]);
+    let start =
+        |nodes| Vec::from_iter([None].into_iter().chain(server.map(Some)).map(|it| FeedFanout::start(it, nodes)));
     for nodes in [1, 10] {
-        let mut fanouts = [None, Some(server)].map(|server| FeedFanout::start(server, nodes));
+        let mut fanouts = start(nodes);
         fanouts.iter_mut().for_each(|fanout| fanout.subscribe(1));
         let rate = |fanout: &mut FeedFanout| fanout.publish(BURST / nodes as u64, 100, 1)[0];
-        compare(&format!("values per second, to {nodes}"), &mut fanouts, rounds, rate);
-        compare(&format!("latency in µs, to {nodes}"), &mut fanouts, rounds, |fanout| {
+        compare(&table, &format!("values per second, to {nodes}"), &mut fanouts, rounds, rate);
+        compare(&table, &format!("latency in µs, to {nodes}"), &mut fanouts, rounds, |fanout| {
             fanout.publish(PACED, 100, 1)[1]
         });
     }
-    let mut fanouts = [None, Some(server)].map(|server| FeedFanout::start(server, 1));
+    let mut fanouts = start(1);
     fanouts.iter_mut().for_each(|fanout| fanout.publisher.ask(&Request::Fill { keys: KEYS }));
-    compare("first read, values per second", &mut fanouts, rounds, |fanout| {
+    compare(&table, "first read, values per second", &mut fanouts, rounds, |fanout| {
         KEYS as f64 / fanout.subscribers[0].ask::<Duration>(&Request::FirstRead { keys: KEYS }).as_secs_f64()
     });
     drop(fanouts);
     measure_growth(rounds);
 }
 
-fn compare(name: &str, fanouts: &mut [FeedFanout; 2], rounds: usize, measure: impl Fn(&mut FeedFanout) -> f64) {
+/// The second fanout is that of NATS, if it is installed.
+fn compare(
+    table: &Table,
+    name: &str,
+    fanouts: &mut [FeedFanout],
+    rounds: usize,
+    measure: impl Fn(&mut FeedFanout) -> f64,
+) {
     // The first round warms up.
     take_turns(fanouts, 1, &measure);
     let samples = take_turns(fanouts, rounds, &measure);
-    let [ours, nats] = [0, 1].map(|at| quartiles(samples[at].iter().copied())[1]);
-    let ratio = ratios::format(quartiles(samples[0].iter().zip(&samples[1]).map(|(ours, nats)| ours / nats)));
-    println!("| {name} | {ours:.0} | {nats:.0} | {ratio} |");
+    let medians = samples.iter().map(|samples| format!("{:.0}", quartiles(samples.iter().copied())[1]));
+    let ratios = samples.get(1).map(|nats| quartiles(samples[0].iter().zip(nats).map(|(ours, nats)| ours / nats)));
+    table.print([name.to_owned()].into_iter().chain(medians).chain(ratios.map(ratios::format)));
 }
 
 /// Each value has one match. Only the publisher's process is measured.
 fn measure_growth(rounds: usize) {
-    println!(
-        "\n| keys | patterns | bytes per key | bytes per pattern | CPU time per value, ns |\n|---:|---:|---:|---:|---:|"
-    );
+    println!();
+    let columns =
+        [("keys", 6), ("patterns", 0), ("bytes per key", 0), ("bytes per pattern", 0), ("CPU per value, ns", 0)];
+    let table = Table::start(&[], &columns);
     let mut cases = [(10_000, 1000), (100_000, 1000), (10_000, 10_000), (100_000, 10_000)].map(|(keys, patterns)| {
         let mut fanout = FeedFanout::start(None, 1);
         let empty = fanout.usage().1;
@@ -106,7 +117,7 @@ fn measure_growth(rounds: usize) {
         fanout.publisher.ask::<()>(&Request::Fill { keys });
         let per_key = (fanout.usage().1 - with_patterns) * 1024.0 / keys as f64;
         let per_pattern = (with_patterns - empty) * 1024.0 / patterns as f64;
-        (fanout, keys, patterns, format!("{per_key:.0} | {per_pattern:.0}"), Vec::new())
+        (fanout, keys, patterns, [per_key, per_pattern], Vec::new())
     });
     for _ in 0..=rounds {
         for (fanout, keys, patterns, _, times) in &mut cases {
@@ -115,7 +126,8 @@ fn measure_growth(rounds: usize) {
             times.push((fanout.usage().0 - before).as_secs_f64() * 1e9 / KEYS as f64);
         }
     }
-    for (_, keys, patterns, memory, times) in cases {
-        println!("| {keys} | {patterns} | {memory} | {:.0} |", quartiles(times.into_iter().skip(1))[1]);
+    for (_, keys, patterns, [per_key, per_pattern], times) in cases {
+        let time = quartiles(times.into_iter().skip(1))[1];
+        table.print([keys as f64, patterns as f64, per_key, per_pattern, time].map(|figure| format!("{figure:.0}")));
     }
 }

@@ -9,6 +9,7 @@ use distribute::{Bytes, Message, Node};
 use kit::World;
 use measure::callgrind::Callgrind;
 use measure::child::{Process, answer, read};
+use measure::table::Table;
 
 use crate::events::{Event, UncheckedEvent};
 use crate::load::{Body, Form, Order, Pattern, RECEIVERS, Readers, Workload};
@@ -38,12 +39,12 @@ pub(crate) fn check() -> ExitCode {
     command.arg(CHECK);
     let mut child = Process::start(command);
     let mut status = ExitCode::SUCCESS;
-    println!("| workload | instructions | ratio to the expected ones |\n|---|---:|---:|");
+    let table = Table::start(&[("workload", 40)], &[("instructions", 0), ("ratio to the expected ones", 0)]);
     for (workload, expected) in EXPECTED {
         child.ask::<f64>(&workload);
         let instructions = callgrind.count(&[child.id()], || child.ask(&()));
         let ratio = instructions / expected;
-        println!("| {workload} | {instructions:.0} | {ratio:.3} |");
+        table.print([workload.to_string(), format!("{instructions:.0}"), format!("{ratio:.3}")]);
         if ratio >= MAX_RATIO {
             status = ExitCode::FAILURE;
         }

@@ -1,5 +1,5 @@
-//! Messages, broadcasts, feeds and requests of an ordinary program, compared with NATS and zenoh. Needs Linux and
-//! `nats-server`.
+//! Messages, broadcasts, feeds and requests of an ordinary program, compared with NATS and zenoh. Needs Linux.
+//! Without `nats-server`, it prints only our own figures.
 //!
 //! ```text
 //! cargo bench --bench messages              all workloads, about ten minutes
@@ -35,6 +35,7 @@ use measure::callgrind::Callgrind;
 use measure::counts::Counts;
 use measure::ratios::{Bars, quartiles};
 use measure::rounds::take_turns;
+use measure::table::{RATIO, Table};
 use measure::{child, counts, hosts, machine, ratios};
 
 use crate::load::{Pattern, Workload};
@@ -114,11 +115,10 @@ fn main() -> ExitCode {
         );
         return ExitCode::FAILURE;
     };
-    let Some((program, version)) = nats::find_server() else {
-        // No failure, so that cargo continues with other selected benchmarks.
-        eprintln!("skipped: {}", measure::nats_server::MISSING);
-        return ExitCode::SUCCESS;
-    };
+    let (program, version) = nats::find_server().unzip();
+    if program.is_none() {
+        println!("No comparison with NATS: {}", measure::nats_server::MISSING);
+    }
     // Cargo has no network in a namespace.
     let zenoh = options.has_zenoh.then(zenoh::Program::build);
     let (entered, network) = match (options.is_loopback, options.has_zenoh) {
@@ -127,27 +127,30 @@ fn main() -> ExitCode {
         (false, false) => (hosts::enter(MTU), format!("MTU {MTU}")),
     };
     entered.expect("cannot run `unshare`; try --loopback");
-    let server = nats::Server::start(program, "");
+    let server = program.map(|program| nats::Server::start(program, ""));
     let workloads = Vec::from_iter(Workload::all().filter(|workload| options.selects(&workload.to_string())));
     if options.is_counting {
-        println!("{}", counts::HEADER);
+        let table = counts::start_table();
         for workload in workloads {
-            count("distribute", None, workload);
-            count("NATS", Some(&server), workload);
+            count(&table, "distribute", None, workload);
+            if let Some(server) = &server {
+                count(&table, "NATS", Some(server), workload);
+            }
         }
         return ExitCode::SUCCESS;
     }
+    let version = version.as_deref().unwrap_or("no NATS");
     let conditions = format!("{}, {network}, {version}, {} rounds", machine::describe(), options.rounds);
     println!("{conditions}\n");
     if options.selects(feeds::FEEDS) {
-        feeds::run(&server, options.rounds);
+        feeds::run(server.as_ref(), options.rounds);
         println!();
     }
     if workloads.is_empty() {
         return ExitCode::SUCCESS;
     }
     let mut peers = vec![
-        Peer::new("NATS", |workload| Some(start(Access::Nats(server.access.clone()), workload))),
+        Peer::new("NATS", |workload| Some(start(Access::Nats(server.as_ref()?.access.clone()), workload))),
         Peer::new("our send or service", |workload| Some(start(Access::ours(), plainer(workload)?))),
     ];
     if let Some(zenoh) = &zenoh {
@@ -192,7 +195,7 @@ fn warm_up(pipeline: &mut MessagePipeline) -> u64 {
     count
 }
 
-fn count(name: &str, server: Option<&nats::Server>, workload: Workload) {
+fn count(table: &Table, name: &str, server: Option<&nats::Server>, workload: Workload) {
     let access = || server.map_or_else(Access::ours, |server| Access::Nats(server.access.clone()));
     let mut pipeline = start(access(), workload);
     let messages = warm_up(&mut pipeline);
@@ -204,17 +207,19 @@ fn count(name: &str, server: Option<&nats::Server>, workload: Workload) {
     let mut pipeline = MessagePipeline::start(&callgrind.program(), access(), workload);
     warm_up(&mut pipeline);
     let instructions = callgrind.count(&pipeline.processes(), || pipeline.run(messages.div_ceil(10)).delivered as f64);
-    counts.print(&workload.to_string(), name, instructions);
+    counts.print(table, &workload.to_string(), name, instructions);
 }
 
 /// Returns the chart of the ratios to the first peer.
 fn print_table(workloads: &[Workload], peers: &[Peer<'_>], rounds: usize) -> Vec<Bars> {
     let titles = Vec::from_iter(peers.iter().map(|peer| format!("ratio to {}", peer.name)));
-    println!("| workload | deliveries per second | {} | lost (peers) |", titles.join(" | "));
-    println!("|---|{}", "---:|".repeat(peers.len() + 2));
+    let mut figures = vec![("deliveries per second", 0)];
+    figures.extend(titles.iter().map(|title| (title.as_str(), RATIO)));
+    figures.push(("lost (peers)", 0));
+    let table = Table::start(&[("workload", 36)], &figures);
     let mut chart: Vec<Bars> = Vec::new();
     for &workload in workloads {
-        let ratios = print_row(workload, peers, rounds);
+        let Some(ratios) = print_row(&table, workload, peers, rounds) else { continue };
         let (label, variant) = workload.names();
         match chart.last_mut() {
             _ if matches!(workload.pattern, Pattern::SendEach { .. } | Pattern::Broadcast { .. }) => {}
@@ -226,7 +231,7 @@ fn print_table(workloads: &[Workload], peers: &[Peer<'_>], rounds: usize) -> Vec
 }
 
 /// Measures a workload, and returns the quartiles of the ratio to the first peer.
-fn print_row(workload: Workload, peers: &[Peer<'_>], rounds: usize) -> [f64; 3] {
+fn print_row(table: &Table, workload: Workload, peers: &[Peer<'_>], rounds: usize) -> Option<[f64; 3]> {
     let own = Peer::new("distribute", |workload| Some(start(Access::ours(), workload)));
     let prepare = |peer: &Peer<'_>| (peer.start)(workload).map(|mut pipeline| (warm_up(&mut pipeline), pipeline));
     let mut loads = Vec::from_iter([&own].into_iter().chain(peers).map(|peer| (peer, prepare(peer))));
@@ -249,10 +254,10 @@ fn print_row(workload: Workload, peers: &[Peer<'_>], rounds: usize) -> [f64; 3] 
         Some(quartiles(complete.map(|(ours, peer)| ours.rate() / peer.rate())))
     };
     let cells = samples.iter().map(|peer| spread(peer).map(ratios::format).unwrap_or_default());
-    let cells = Vec::from_iter(cells).join(" | ");
     let rate = quartiles(ours.iter().map(Sample::rate))[1];
     let lost: u64 = ours.iter().map(|sample| sample.lost).sum();
     let lost_by_peers: u64 = samples.iter().flatten().map(|sample| sample.lost).sum();
-    println!("| {workload} | {rate:.0} | {cells} | {lost} ({lost_by_peers}) |");
-    spread(&samples[0]).expect("the first peer completes a round")
+    let own = [workload.to_string(), format!("{rate:.0}")];
+    table.print(own.into_iter().chain(cells).chain([format!("{lost} ({lost_by_peers})")]));
+    spread(&samples[0])
 }

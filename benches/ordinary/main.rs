@@ -26,6 +26,7 @@ use std::path::{Path, PathBuf};
 use measure::callgrind::Callgrind;
 use measure::counts::Counts;
 use measure::rounds::take_turns;
+use measure::table::Table;
 use measure::{child, counts, hosts, machine};
 
 use crate::load::{Content, Workload};
@@ -76,14 +77,15 @@ fn main() {
         hosts::enter(MTU).expect("cannot run `unshare`; try --loopback");
     }
     if options.is_counting {
-        println!("{}", counts::HEADER);
-        return options.workloads.iter().for_each(|workload| count(&options, *workload));
+        let table = counts::start_table();
+        return options.workloads.iter().for_each(|workload| count(&table, &options, *workload));
     }
     let network = if options.is_loopback { "loopback".to_owned() } else { format!("MTU {MTU}") };
     let conditions = format!("{}, {network}, {} rounds", machine::describe(), options.rounds);
-    println!("{conditions}\n\n{}", report::HEADER);
+    println!("{conditions}\n");
+    let table = report::start_table();
     let rows = options.workloads.iter().map(|workload| measure(&options, *workload));
-    let rows: Vec<_> = rows.inspect(Row::print).collect();
+    let rows: Vec<_> = rows.inspect(|row| row.print(&table)).collect();
     if let Some(path) = options.plot {
         std::fs::write(path, report::draw(&conditions, &rows)).unwrap();
     }
@@ -109,7 +111,7 @@ fn entrants(options: &Options, workload: Workload) -> Vec<Entrant> {
     entrants
 }
 
-fn count(options: &Options, workload: Workload) {
+fn count(table: &Table, options: &Options, workload: Workload) {
     for Entrant { library, name, program } in entrants(options, workload) {
         let warm_up = |program: &Path| {
             let mut service = ReplicatedService::start(library, program);
@@ -122,7 +124,7 @@ fn count(options: &Options, workload: Workload) {
         let callgrind = Callgrind::new(&program);
         let mut service = warm_up(&callgrind.program());
         let instructions = callgrind.count(&service.processes(), || service.run(workload).calls);
-        counts.print(&workload.to_string(), &name, instructions);
+        counts.print(table, &workload.to_string(), &name, instructions);
     }
 }
 

@@ -8,6 +8,7 @@ use distribute::Cookie;
 use futures_util::future::join_all;
 use measure::child::{Process, answer, read};
 use measure::raw::{Identity, Raw};
+use measure::tcp::{serve, socket};
 use measure::{hosts, machine};
 use serde::{Deserialize, Serialize};
 
@@ -102,8 +103,8 @@ pub(crate) async fn run_child() {
     if setup.replicas.len() < REPLICAS {
         answer(match setup.library {
             Library::Distribute => ours::serve(&setup).await,
-            Library::Tarpc | Library::TarpcWithBytes => tcp::serve(raw, tcp::serve_tarpc).await,
-            Library::Tonic => tcp::serve(raw, tcp::serve_tonic).await,
+            Library::Tarpc | Library::TarpcWithBytes => serve(raw, socket(), tcp::serve_tarpc),
+            Library::Tonic => serve(raw, socket(), tcp::serve_tonic),
             Library::Quinn => quic::serve(raw),
         });
         return std::io::stdin().lines().for_each(|_| answer(machine::cpu()));

@@ -1,12 +1,14 @@
 //! The table and the chart.
 
 use measure::ratios::{self, Bars, quartiles};
+use measure::table::{RATIO, Table};
 
 use crate::load::{Sample, Workload};
 
-pub(crate) const HEADER: &str = "\
-| workload | library | calls per second | ratio to tarpc | p99, µs | CPU time per call, µs |
-|---|---|---:|---:|---:|---:|";
+pub(crate) fn start_table() -> Table {
+    let figures = [("calls per second", 0), ("ratio to tarpc", RATIO), ("p99, µs", 0), ("CPU per call, µs", 0)];
+    Table::start(&[("workload", 22), ("library", 22)], &figures)
+}
 
 pub(crate) struct Row {
     pub(crate) workload: Workload,
@@ -29,21 +31,21 @@ impl Row {
         ratios(samples, &self.series[0].1)
     }
 
-    pub(crate) fn print(&self) {
+    pub(crate) fn print(&self, table: &Table) {
         for (name, samples) in &self.series {
-            let median = |figure: fn(&Sample) -> f64| quartiles(samples.iter().map(figure))[1];
-            let ratio = ratios::format(self.ratios(samples));
-            println!(
-                "| {} | {name} | {:.0} | {ratio} | {:.0} | {:.0} |",
-                self.workload,
+            let median = |figure: fn(&Sample) -> f64| format!("{:.0}", quartiles(samples.iter().map(figure))[1]);
+            table.print([
+                self.workload.to_string(),
+                name.clone(),
                 median(rate),
+                ratios::format(self.ratios(samples)),
                 median(|sample| sample.p99.as_secs_f64() * 1e6),
                 median(|sample| sample.cpu.as_secs_f64() * 1e6 / sample.calls),
-            );
+            ]);
         }
         for (name, samples) in &self.series[self.series.len() - self.builds..] {
             let ratio = ratios::format(ratios(&self.series[1].1, samples));
-            println!("| {} | distribute, as a ratio to {name} | | {ratio} | | |", self.workload);
+            println!("{}: the ratio of distribute to {name} is {ratio}", self.workload);
         }
     }
 }

@@ -2,46 +2,19 @@
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
-use std::sync::Arc;
 
-use futures_util::StreamExt;
 use hyper_util::rt::{TokioExecutor, TokioIo};
-use measure::hosts;
 use measure::raw::Raw;
+use measure::tcp::{Accepted, connect, socket, spawn_handlers, tarpc_transport};
 use serde_bytes::ByteBuf;
 use tarpc::context::{self, Context};
-use tarpc::serde_transport::Transport;
 use tarpc::server::{BaseChannel, Channel as _};
-use tarpc::tokio_serde::formats::Bincode;
-use tokio::net::{TcpListener, TcpStream};
-use tokio_rustls::{TlsAcceptor, TlsConnector, client, server};
 use tonic::client::Grpc;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Response, Status};
 use tonic_prost::ProstCodec;
 
 use crate::load::{Client, Payload, handle};
-
-type Accepted = server::TlsStream<TcpStream>;
-
-/// Serves one connection, and returns the address.
-pub(crate) async fn serve<F: Future<Output = ()> + Send + 'static>(raw: &Raw, serve: fn(Accepted) -> F) -> String {
-    let listener = TcpListener::bind((hosts::own_address(), 0)).await.unwrap();
-    let address = listener.local_addr().unwrap();
-    let tls = TlsAcceptor::from(Arc::new(raw.server_tls()));
-    tokio::spawn(async move {
-        let (tcp, _) = listener.accept().await.unwrap();
-        tcp.set_nodelay(true).unwrap();
-        serve(tls.accept(tcp).await.unwrap()).await;
-    });
-    address.to_string()
-}
-
-async fn connect(raw: &Raw, address: SocketAddr) -> client::TlsStream<TcpStream> {
-    let tcp = TcpStream::connect(address).await.unwrap();
-    tcp.set_nodelay(true).unwrap();
-    TlsConnector::from(Arc::new(raw.client_tls())).connect("localhost".try_into().unwrap(), tcp).await.unwrap()
-}
 
 #[tarpc::service]
 trait Shop {
@@ -63,11 +36,7 @@ impl Shop for Replica {
 }
 
 pub(crate) async fn serve_tarpc(stream: Accepted) {
-    let channel = BaseChannel::with_defaults(Transport::from((stream, Bincode::default())));
-    let mut calls = std::pin::pin!(channel.execute(Replica.serve()));
-    while let Some(handler) = calls.next().await {
-        tokio::spawn(handler);
-    }
+    spawn_handlers(BaseChannel::with_defaults(tarpc_transport(stream)).execute(Replica.serve())).await;
 }
 
 #[derive(Clone)]
@@ -77,7 +46,7 @@ struct Tarpc {
 }
 
 pub(crate) async fn connect_tarpc(raw: &Raw, address: SocketAddr, has_bytes: bool) -> impl Client {
-    let transport = Transport::from((connect(raw, address).await, Bincode::default()));
+    let transport = tarpc_transport(connect(raw, socket(), address).await);
     Tarpc { client: ShopClient::new(tarpc::client::Config::default(), transport).spawn(), has_bytes }
 }
 
@@ -105,7 +74,7 @@ pub(crate) async fn serve_tonic(stream: Accepted) {
 }
 
 pub(crate) async fn connect_tonic(raw: &Raw, address: SocketAddr) -> impl Client {
-    let mut stream = Some(TokioIo::new(connect(raw, address).await));
+    let mut stream = Some(TokioIo::new(connect(raw, socket(), address).await));
     let connector = tower::service_fn(move |_| std::future::ready(stream.take().ok_or("the connection has ended")));
     Grpc::new(Endpoint::from_static("http://localhost").connect_with_connector(connector).await.unwrap())
 }

@@ -57,7 +57,11 @@ fn main() -> ExitCode {
 }
 
 fn run(options: &Options) -> Result<(), String> {
-    emulator::check_machine()?;
+    if let Err(reason) = emulator::check_machine() {
+        // No failure, so that cargo continues with other selected benchmarks.
+        eprintln!("skipped: {reason}");
+        return Ok(());
+    }
     println!("{}; {options}", machine::describe());
     let tables = options.cases.iter().map(|case| measure(options, *case));
     let tables: Vec<_> = tables.inspect(Table::print).collect();

@@ -2,6 +2,7 @@
 
 use measure::figures::median;
 use measure::ratios::{self, Bars, quartiles};
+use measure::table;
 
 use crate::case::{Case, Contender, Kind};
 use crate::ends::Sample;
@@ -42,17 +43,18 @@ impl Table {
             Kind::Cubic => &[P50, P90, P99, UPLOAD, COMPETITOR, DROPPED],
         };
         println!();
-        print_row(&self.case.to_string(), figures.iter().map(|(name, _)| name.to_string()));
-        println!("|---|{}", "---:|".repeat(figures.len()));
+        let columns = Vec::from_iter(figures.iter().map(|(name, _)| (*name, table::RATIO - 3)));
+        let table = table::Table::start(&[(&self.case.to_string(), 44)], &columns);
+        let print_row = |label: String, cells: Vec<String>| table.print([label].into_iter().chain(cells));
         for (contender, samples) in &self.series {
             let medians = figures.iter().map(|(_, value)| median(samples.iter().map(value).collect()));
-            print_row(&contender.to_string(), medians.map(|median| format!("{median:.1}")));
+            print_row(contender.to_string(), medians.map(|median| format!("{median:.1}")).collect());
         }
         for contender in [Contender::Calls, Contender::Mailboxes, Contender::Streams] {
             let ratios: Vec<_> = figures.iter().map(|(_, value)| self.ratios(contender, *value)).collect();
             if ratios.iter().any(Option::is_some) {
                 let cells = ratios.iter().map(|ratios| ratios.map(ratios::format).unwrap_or_default());
-                print_row(&format!("{contender}: ratio to {}", Contender::BASELINE), cells);
+                print_row(format!("{contender}: ratio to {}", Contender::BASELINE), cells.collect());
             }
         }
         self.print_warnings();
@@ -94,10 +96,6 @@ impl Table {
             bars: figures.into_iter().filter_map(bar).collect(),
         }
     }
-}
-
-fn print_row(label: &str, cells: impl Iterator<Item = String>) {
-    println!("| {label} | {} |", cells.collect::<Vec<_>>().join(" | "));
 }
 
 pub(crate) fn draw(conditions: &str, tables: &[Table]) -> String {

@@ -1,19 +1,14 @@
 //! Both ends of tarpc, with mutual TLS and the same congestion control.
 
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use futures_util::StreamExt;
-use measure::hosts;
 use measure::raw::Raw;
+use measure::tcp;
 use tarpc::context::{self, Context};
-use tarpc::serde_transport::Transport;
 use tarpc::server::{BaseChannel, Channel};
-use tarpc::tokio_serde::formats::Bincode;
-use tokio::net::{TcpSocket, TcpStream};
+use tokio::net::TcpSocket;
 use tokio::task::JoinSet;
-use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use crate::case::{Contender, Control, Kind, Trial};
 use crate::load::{Responses, Sender, TIMEOUT, Uploaded};
@@ -45,10 +40,8 @@ impl Far for Server {
     }
 }
 
-/// Accepted connections inherit the options of their listener.
 fn socket(control: Control) -> TcpSocket {
-    let socket = TcpSocket::new_v4().unwrap();
-    socket.set_nodelay(true).unwrap();
+    let socket = tcp::socket();
     #[cfg(target_os = "linux")]
     rustix::net::sockopt::set_tcp_congestion(&socket, &control.name().to_lowercase()).unwrap();
     socket
@@ -56,34 +49,17 @@ fn socket(control: Control) -> TcpSocket {
 
 /// Returns the address of the server.
 pub(crate) fn serve(raw: &Raw, control: Control, uploaded: Uploaded) -> String {
-    let socket = socket(control);
-    socket.bind((hosts::own_address(), 0).into()).unwrap();
-    let listener = socket.listen(8).unwrap();
-    let address = listener.local_addr().unwrap();
-    let tls = TlsAcceptor::from(Arc::new(raw.server_tls()));
-    tokio::spawn(async move {
-        while let Ok((tcp, _)) = listener.accept().await {
-            tokio::spawn(serve_connection(tls.clone(), tcp, Server(uploaded.clone())));
-        }
-    });
-    address.to_string()
-}
-
-async fn serve_connection(tls: TlsAcceptor, tcp: TcpStream, server: Server) {
-    let transport = Transport::from((tls.accept(tcp).await.unwrap(), Bincode::default()));
-    let mut calls = std::pin::pin!(BaseChannel::with_defaults(transport).execute(server.serve()));
-    while let Some(handler) = calls.next().await {
-        tokio::spawn(handler);
-    }
+    tcp::serve(raw, socket(control), move |stream| {
+        let channel = BaseChannel::with_defaults(tcp::tarpc_transport(stream));
+        tcp::spawn_handlers(channel.execute(Server(uploaded.clone()).serve()))
+    })
 }
 
 async fn connect(raw: &Raw, control: Control, address: &str) -> FarClient {
-    let tcp = socket(control).connect(address.parse().unwrap()).await.unwrap();
-    let tls = TlsConnector::from(Arc::new(raw.client_tls()));
-    let stream = tls.connect("localhost".try_into().unwrap(), tcp).await.unwrap();
+    let stream = tcp::connect(raw, socket(control), address.parse().unwrap()).await;
     let mut config = tarpc::client::Config::default();
     config.max_in_flight_requests = usize::MAX;
-    let far = FarClient::new(config, Transport::from((stream, Bincode::default()))).spawn();
+    let far = FarClient::new(config, tcp::tarpc_transport(stream)).spawn();
     far.echo(within(TIMEOUT), Bytes::new()).await.unwrap();
     far
 }

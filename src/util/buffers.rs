@@ -1,7 +1,7 @@
 //! Buffers that the nodes of a process reuse.
 //!
 //! Allocators return large free blocks to the system. A transfer then spends much of its time on the page faults of
-//! new blocks: messages of 1 MiB lose a quarter of their rate on an AMD EPYC, but nothing on a Xeon (`--bench traffic`).
+//! new blocks: messages of 1 MiB lose a quarter of their rate on an AMD EPYC, but nothing on a Xeon.
 
 use std::cell::Cell;
 use std::collections::VecDeque;

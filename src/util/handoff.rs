@@ -186,7 +186,7 @@ pub(crate) async fn in_own_task<T>(run: impl FnOnce() -> T) -> T {
 /// Each wake-up may unpark an idle worker. If that worker preempts the caller, it runs the single task and parks
 /// again, so each task costs two context switches. Therefore a helper task is queued first. The worker runs the helper,
 /// which wakes the remaining tasks. Without it, 256 callers lose a quarter of their rate on an AMD EPYC, but nothing on a
-/// Xeon (`--bench traffic`).
+/// Xeon.
 pub(crate) fn wake_all<T: Send + 'static>(items: Vec<T>, wake: fn(T)) {
     if items.len() < MIN_ITEMS_FOR_HELPER {
         return items.into_iter().for_each(wake);

@@ -1,0 +1,66 @@
+//! Counting at the receiver, by its clock alone.
+
+use std::time::{Duration, Instant};
+
+use distribute::Message;
+use distribute::rpc::StreamSender;
+use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
+
+/// Number of bytes after which a receiver reads its clock. Reading it for each small message would lower the rate.
+pub(crate) const STEP: u64 = 4096;
+
+pub(crate) const REPORT_INTERVAL: Duration = Duration::from_millis(20);
+
+/// The bytes that have arrived, and the time of the last arrival since the start of the row.
+#[derive(Clone, Copy, Default, Serialize, Deserialize, Message)]
+pub(crate) struct Count {
+    pub(crate) bytes: u64,
+    pub(crate) at: Duration,
+}
+
+pub(crate) struct Counter {
+    start: Instant,
+    bytes: u64,
+    counted: u64,
+}
+
+impl Counter {
+    pub(crate) fn start() -> Self {
+        Self { start: Instant::now(), bytes: 0, counted: 0 }
+    }
+
+    /// Returns a count after each [`STEP`].
+    pub(crate) fn add(&mut self, bytes: usize) -> Option<Count> {
+        self.bytes += bytes as u64;
+        if self.bytes - self.counted < STEP {
+            return None;
+        }
+        self.counted = self.bytes;
+        Some(Count { bytes: self.bytes, at: self.start.elapsed() })
+    }
+}
+
+/// Sends the newest count at intervals, until the caller has gone.
+pub(crate) async fn report<T: Message>(
+    mut counts: watch::Receiver<Count>,
+    mut reports: StreamSender<T>,
+    wrap: fn(Count) -> T,
+) {
+    while counts.changed().await.is_ok() {
+        let count = *counts.borrow_and_update();
+        if reports.send(wrap(count)).await.is_err() {
+            return;
+        }
+        tokio::time::sleep(REPORT_INTERVAL).await;
+    }
+}
+
+/// Returns the bytes per second from the last arrival of the warm-up on, if the arrivals span half of `duration`. The first
+/// arrival after it may begin a burst that has waited for a lost packet.
+pub(crate) fn rate(counts: &[Count], warm_up: Duration, duration: Duration) -> Option<f64> {
+    let first = counts.iter().rfind(|count| count.at <= warm_up).or_else(|| counts.first())?;
+    let last = counts.last()?;
+    let span = last.at.checked_sub(first.at).filter(|span| *span >= duration / 2)?;
+    Some(last.bytes.checked_sub(first.bytes)? as f64 / span.as_secs_f64())
+}
