@@ -215,6 +215,9 @@ pub struct PeerStats {
     pub connection: Option<ConnectionStats>,
     /// Route of the current connection. `None` while disconnected.
     pub route: Option<Route>,
+    /// Whether a relay carries the packets of a direct connection, because its path fails. If that lasts for some seconds, a
+    /// relayed connection replaces it.
+    pub is_detoured: bool,
     /// Whether the peer has declared in its handshake that it reads fields and variants by name. Otherwise both nodes read
     /// the values of each other by position.
     pub reads_by_name: bool,
@@ -224,7 +227,7 @@ pub struct PeerStats {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Route {
-    /// The packets go directly to the peer.
+    /// The packets go directly to the peer, except while [`PeerStats::is_detoured`].
     Direct,
     /// A member forwards the packets, because no direct path was found.
     Relayed {
@@ -350,6 +353,9 @@ pub(crate) fn peer_stats(shared: &Shared, session: &Arc<Session>, traffic: Traff
         };
         Route::Relayed { relay, reason }
     });
+    let is_detoured = connection.as_ref().zip(shared.endpoint()).is_some_and(|(connection, endpoint)| {
+        endpoint.relayed_socket().detours.is_in_use(connection.transport().address(), now())
+    });
     let rejected = |reason| session.refusals.count(reason);
     PeerStats {
         id: session.peer.clone(),
@@ -383,5 +389,6 @@ pub(crate) fn peer_stats(shared: &Shared, session: &Arc<Session>, traffic: Traff
             }
         }),
         route,
+        is_detoured,
     }
 }

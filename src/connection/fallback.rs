@@ -72,7 +72,6 @@ fn is_path_failure(error: &ConnectError) -> bool {
                     | AuthError::UnsupportedProtocol
                     | AuthError::InvalidCertificate
                     | AuthError::Expired
-                    | AuthError::Revoked
             )
     )
 }

@@ -9,7 +9,7 @@
 //!
 //! If a packet arrives before the node behind the NAT has sent one, a Linux NAT assigns that node another port, and the
 //! attempt fails. Each further packet renews this mapping. Therefore nothing is sent to a peer's candidates for
-//! [`QUIET_TIME`] after an attempt.
+//! [`QUIET_TIME`] after a failed attempt.
 //!
 //! Some NATs assign a port for each destination. Then the candidates are wrong, and the nodes do not try.
 //!
@@ -31,9 +31,12 @@ use crate::wire::{ControlFrame, MAX_CANDIDATES};
 /// Time limit for the direct handshake, and for each step before it.
 pub(crate) const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Time after an attempt in which nothing is sent to the candidates of the peer: the lifetime of a mapping without a
+/// Time after a failed attempt in which nothing is sent to the candidates of the peer: the lifetime of a mapping without a
 /// response in Linux, which is 30 s, and a margin.
 const QUIET_TIME: Duration = Duration::from_secs(35);
+
+/// Time between a success and the next attempt, for example after a restart of the peer or a new certificate.
+const PAUSE_AFTER_SUCCESS: Duration = Duration::from_secs(5);
 
 /// Delays after the first, the second and all further failures.
 const RETRY_DELAYS: [Duration; 3] = [Duration::from_secs(60), Duration::from_secs(300), Duration::from_secs(1800)];
@@ -266,7 +269,10 @@ impl HolePunching {
                 let Some(peer) = self.peers.get_mut(name) else { return };
                 peer.failures = 0;
                 match std::mem::replace(&mut peer.state, State::NotRelayed) {
-                    State::Dial { .. } => self.report(name, Report::Succeeded),
+                    State::Dial { .. } => {
+                        peer.not_before = now + PAUSE_AFTER_SUCCESS;
+                        self.report(name, Report::Succeeded);
+                    }
                     _ => self.report(name, Report::Reason(RelayReason::Pending)),
                 }
             }
@@ -543,6 +549,20 @@ mod tests {
         }
         pair.run(RTT);
         assert_eq!(pair.stats.map(|stats| (stats.succeeded, stats.failed)), [(1, 0); 2]);
+    }
+
+    #[test]
+    fn success_allows_the_next_attempt_after_a_short_pause() {
+        let mut pair = Pair::new([&["203.0.113.1:5000"], &["198.51.100.1:6000"]]);
+        pair.run(Duration::from_secs(1));
+        for (node, peer) in pair.nodes.iter_mut().zip([2, 1]) {
+            node.handle(&name(peer), Input::Direct, pair.now);
+            node.handle(&name(peer), Input::Relayed { rtt: RTT, local: Vec::new() }, pair.now);
+        }
+        pair.run(PAUSE_AFTER_SUCCESS - RTT);
+        assert_eq!(pair.dials.len(), 2);
+        pair.run(4 * RTT);
+        assert_eq!(pair.dials.len(), 4);
     }
 
     #[test]

@@ -153,6 +153,12 @@ impl Detours {
         }
     }
 
+    /// Returns whether packets to or from an address have just taken its detour.
+    pub(crate) fn is_in_use(&self, address: SocketAddr, now: Instant) -> bool {
+        let state = lock(&self.state);
+        state.paths.get(&address).is_some_and(|path| is_recent(path.last_detoured, now))
+    }
+
     /// Removes the paths that are not checked any more. Returns whether any are left.
     pub(crate) fn remove_expired(&self, now: Instant) -> bool {
         let State { paths, addresses, .. } = &mut *lock(&self.state);

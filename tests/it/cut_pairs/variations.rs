@@ -191,14 +191,15 @@ async fn relay_bypasses_no_blocked_key() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn another_node_at_the_address_causes_no_relay() {
+async fn another_node_at_the_address_is_bypassed_and_reported() {
     let world = world(27);
     cut(&world, CUTS[0]);
     world.network.set_dns("wrong", &[ip(1)]);
     let moved = world.builder_named("n@wrong", ip(3)).config(kit::config_without_probes());
     let nodes = start_cluster([world.builder("n", 1), world.builder("n", 2), moved]).await;
-    assert_eq!(nodes[1].connect(nodes[2].name()).await.err(), Some(ConnectError::Auth(AuthError::NameMismatch)));
-    assert_eq!(nodes[0].stats().relay.members, 0);
+    assert_eq!(nodes[1].connect(nodes[2].name()).await, Ok(nodes[2].id()));
+    assert!(is_relayed(&nodes[1], &nodes[2]));
+    assert_eq!(reported(&nodes[1], &nodes[2]), Some(ConnectError::Auth(AuthError::NameMismatch)));
 }
 
 #[tokio::test(start_paused = true)]

@@ -184,3 +184,33 @@ async fn message_of_an_idle_session_arrives_after_its_relay_has_failed_for_a_whi
     world.network.heal_all();
     assert_eq!(within(secs(15), mailbox.recv()).await, Some(2));
 }
+
+#[tokio::test(start_paused = true)]
+async fn statistics_show_a_detour_while_it_lasts() {
+    let world = World::new(543);
+    let _relays = relays(&world).await;
+    let [a, b] = behind(&world, [Nat::easy(), Nat::easy()]).await;
+    connects(&a, &b, true).await;
+    let is_detoured = || a.stats().peers.iter().any(|peer| peer.is_detoured);
+    assert!(!is_detoured());
+    world.network.cut(ip(HOME), ip(OFFICE));
+    call(&a, &b).await;
+    assert!(is_detoured() && !is_relayed(&a, &b));
+    world.network.heal_all();
+    connects(&a, &b, true).await;
+    assert!(!is_detoured());
+}
+
+#[tokio::test(start_paused = true)]
+async fn restarted_node_connects_directly_again_at_once() {
+    let world = World::new(544);
+    let _relays = relays(&world).await;
+    let homes = [HOME, OFFICE].map(|host| world.network.nat(ip(host), Nat::easy()));
+    let b = inside(&world, &homes[1], private(2), "b").await;
+    for _ in 0..2 {
+        let a = inside(&world, &homes[0], private(2), "a").await;
+        within(secs(10), a.membership().wait_for_alive(5)).await.unwrap();
+        connects(&a, &b, true).await;
+        a.shutdown().await;
+    }
+}
