@@ -98,7 +98,7 @@ has_route() {
 # measure ROUTE [SED]: runs the benchmark beside the chat. The expression changes its commands.
 measure() {
     local commands
-    commands=$(commands "--bin bench" | sed "${2-}")
+    commands=$(commands "--bin bench" | sed "s/ *#.*//; ${2-}")
     (cd "$work/operator" && exec ip netns exec office-2 bash -c "exec $(head -n 1 <<<"$commands")") >"$work/bench.log" 2>&1 &
     pid[bench]=$!
     (cd "$work/operator" && ip netns exec home-2 bash -c "$(tail -n 1 <<<"$commands") --seconds 0.2") >"$work/output" 2>&1 ||
@@ -167,10 +167,7 @@ deliver cloud ann bob
 launch cloud ann bob
 chat
 within 30 "doctor finds a relayed route" has_route "--node-file admin.node doctor" relayed
-for node in ann@laptop bob@desktop; do
-    options=(--authority pki --join "$public" --outbound-only --out "bench-${node%@*}.node")
-    (cd "$work/operator" && distribute node new "bench-$node:4371" "${options[@]}") >/dev/null
-done
+operate "node new bench-"
 measure relayed 's/--node-file \([a-z.]*\) --name [^ ]*/--node-file bench-\1/'
 grep -q "a relay forwards at most" "$work/output" || fail "bench does not mention the limit of the relay"
 say "With certificates and hard NATs, they chat through the relay."

@@ -1,5 +1,6 @@
 //! Counting at the receiver, by its clock alone.
 
+use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use distribute::Message;
@@ -56,11 +57,15 @@ pub(crate) async fn report<T: Message>(
     }
 }
 
-/// Returns the bytes per second from the last arrival of the warm-up on, if the arrivals span half of `duration`. The first
-/// arrival after it may begin a burst that has waited for a lost packet.
-pub(crate) fn rate(counts: &[Count], warm_up: Duration, duration: Duration) -> Option<f64> {
-    let first = counts.iter().rfind(|count| count.at <= warm_up).or_else(|| counts.first())?;
-    let last = counts.last()?;
-    let span = last.at.checked_sub(first.at).filter(|span| *span >= duration / 2)?;
-    Some(last.bytes.checked_sub(first.bytes)? as f64 / span.as_secs_f64())
+/// Returns the bytes per second in a span of the receiver's time, or `None` without two arrivals.
+pub(crate) fn rate(counts: &[Count], span: Range<Duration>) -> Option<f64> {
+    // The first arrival within the span may begin a burst that has waited for a lost packet.
+    let counts = &counts[counts.iter().rposition(|count| count.at <= span.start).unwrap_or(0)..];
+    let [first, .., last] = counts else { return None };
+    let elapsed = last.at.checked_sub(first.at)?;
+    // A silence at the end counts, as far as it is longer than the usual gaps.
+    let gap = elapsed / (counts.len() - 1) as u32;
+    let silence = span.end.saturating_sub(last.at).saturating_sub(gap.saturating_mul(2));
+    let seconds = elapsed.saturating_add(silence).as_secs_f64();
+    Some(last.bytes.checked_sub(first.bytes)? as f64 / seconds).filter(|rate| rate.is_finite())
 }

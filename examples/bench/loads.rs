@@ -29,14 +29,23 @@ pub(crate) enum Load {
 }
 
 pub(crate) struct Loads {
-    pub(crate) far: BenchClient,
-    pub(crate) round_trip: Duration,
-    pub(crate) duration: Duration,
+    far: BenchClient,
+    round_trip: Duration,
+    warm_up: Duration,
+    duration: Duration,
 }
 
 impl Loads {
+    /// Windows grow with each round trip, so a long path needs more time.
+    pub(crate) fn new(far: BenchClient, round_trip: Duration, duration: Option<Duration>) -> Self {
+        let round_trips = |count: u32| count * round_trip.min(Duration::from_secs(1));
+        let duration = duration.unwrap_or_else(|| round_trips(25).max(Duration::from_secs(2)));
+        let warm_up = round_trips(15).max(duration.min(Duration::from_millis(500)));
+        Self { far, round_trip, warm_up, duration }
+    }
+
     pub(crate) async fn run(&self, load: Load) -> Result<Figures> {
-        let end = Instant::now() + self.warm_up() + self.duration;
+        let end = Instant::now() + self.warm_up + self.duration;
         match load {
             Load::Messages { size } => Ok(Figures::of_messages(self.messages(size, end).await?, size)),
             Load::Calls { callers, size } => self.calls(callers, size, end).await,
@@ -44,32 +53,31 @@ impl Loads {
             Load::Download => Ok(Figures::of_transfer(self.download(end).await?)),
             Load::CallsBesideUpload => {
                 let (calls, upload) = tokio::try_join!(self.calls(1, SMALL, end), self.upload(end))?;
-                Ok(Figures { mbit_per_second: Figures::of_transfer(upload).mbit_per_second, ..calls })
+                let upload = Figures::of_transfer(upload);
+                Ok(Figures { mbit_per_second: upload.mbit_per_second, remark: upload.remark.or(calls.remark), ..calls })
             }
         }
     }
 
-    /// Windows double with each round trip.
-    fn warm_up(&self) -> Duration {
-        (15 * self.round_trip).clamp(self.duration.min(Duration::from_millis(500)), Duration::from_secs(5))
-    }
-
     fn rate(&self, counts: &[Count]) -> Option<f64> {
-        counts::rate(counts, self.warm_up(), self.duration)
+        // The start reaches the receiver late, and its last report is still on its way.
+        let end = (self.warm_up + self.duration).saturating_sub(self.round_trip + REPORT_INTERVAL);
+        counts::rate(counts, self.warm_up..end)
     }
 
     async fn calls(&self, callers: usize, size: usize, end: Instant) -> Result<Figures> {
         let start = end - self.duration;
-        let limit = 2 * (self.warm_up() + self.duration);
+        let limit = 2 * (self.warm_up + self.duration);
         let mut tasks = JoinSet::<Result<_>>::new();
         for _ in 0..callers {
             let far = self.far.clone();
             tasks.spawn(async move {
                 let mut times = Vec::new();
+                let mut sent = Instant::now();
                 let call = async {
                     loop {
                         let body = vec![7; size];
-                        let sent = Instant::now();
+                        sent = Instant::now();
                         if far.echo(body).timeout(limit).await?.len() != size {
                             return Err(REFUSED.into());
                         }
@@ -78,11 +86,11 @@ impl Loads {
                     }
                 };
                 until(end, call).await?;
-                Ok(times)
+                Ok((times, end.saturating_duration_since(sent)))
             });
         }
-        let times = tasks.join_all().await.into_iter().collect::<Result<Vec<_>>>()?;
-        Ok(Figures::of_calls(times.concat(), size, self.duration))
+        let (times, pending): (Vec<_>, Vec<_>) = tasks.join_all().await.into_iter().collect::<Result<_>>()?;
+        Ok(Figures::of_calls(times.concat(), pending.into_iter().max().unwrap_or_default(), size, self.duration))
     }
 
     /// Returns the bytes per second.

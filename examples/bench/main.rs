@@ -31,13 +31,14 @@ use tracing_subscriber::filter::{FilterExt, filter_fn};
 use tracing_subscriber::prelude::*;
 
 const HELP: &str = "\
-Measures messages, calls and streams. A run fills the link for about 25 seconds, and slows down all other traffic on it.
+Measures messages, calls and streams. A run fills the link for 25 seconds or more, and slows down all other traffic.
 Without the options of a node, it uses two processes on loopback.
   --wait               waits for any number of runs, one at a time, until Ctrl-C
   --peer NODE          measures the path to that waiting node. The part before the @ is enough if it is unique
-  --seconds N          duration of each row after its warm-up, up to 60. The default is 2
+  --seconds N          duration of each row after its warm-up, up to 60. The default is 2, or 25 round trips
   --json               prints JSON instead of the table
-Each side joins as a client. Its name must begin with `bench`, so that it displaces no other node. Options of a node:";
+Each side joins as a client, and two sides need no other node. A name must begin with `bench`, so that it
+displaces no other node. Options of a node:";
 
 const PREFIX: &str = "bench";
 
@@ -54,7 +55,7 @@ async fn main() -> ExitCode {
 
 async fn run() -> Result<()> {
     let mut arguments = Arguments::from_env();
-    if arguments.contains("--help") {
+    if arguments.contains(["-h", "--help"]) {
         say!("{HELP}\n  {}", NodeOptions::HELP);
         return Ok(());
     }
@@ -62,7 +63,7 @@ async fn run() -> Result<()> {
     let is_json = arguments.contains("--json");
     let is_child = arguments.contains(CHILD);
     let peer: Option<String> = arguments.opt_value_from_str("--peer")?;
-    let duration = arguments.opt_value_from_fn("--seconds", duration)?.unwrap_or(Duration::from_secs(2));
+    let duration = arguments.opt_value_from_fn("--seconds", duration)?;
     let options = NodeOptions::take(&mut arguments)?;
     common::finish(arguments)?;
     if is_child {
@@ -110,11 +111,14 @@ async fn wait(node: Node) -> Result<()> {
     let running = node.run_until_signal();
     waiting::serve(&node, |line| say!("{line}")).await?;
     say!("node {}", node.name());
-    say!("Waiting for runs. On the other host, use --peer {}", node.name());
+    let name = node.name();
+    let is_alone = node.join_report().await.connected().next().is_none();
+    let join = if is_alone { format!(" No seed has responded, so add --join {name}") } else { String::new() };
+    say!("Waiting for runs with --peer {name}.{join}");
     Ok(running.await?)
 }
 
-async fn measure(node: Node, peer: &str, duration: Duration) -> Result<report::Report> {
+async fn measure(node: Node, peer: &str, duration: Option<Duration>) -> Result<report::Report> {
     let stopped = distribute::node::stop_signal()?;
     let report = tokio::select! {
         report = run::run(&node, peer, duration) => report,
@@ -124,7 +128,7 @@ async fn measure(node: Node, peer: &str, duration: Duration) -> Result<report::R
     report
 }
 
-async fn measure_loopback(duration: Duration) -> Result<report::Report> {
+async fn measure_loopback(duration: Option<Duration>) -> Result<report::Report> {
     let cookie = Cookie::generate();
     let node = start(Node::member("bench@127.0.0.1:0", cookie.clone())).await?;
     let settings = [

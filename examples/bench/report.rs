@@ -31,6 +31,8 @@ pub(crate) struct Row {
     pub(crate) name: &'static str,
     #[serde(flatten)]
     pub(crate) figures: Figures,
+    /// A route during this row that differs from that of the start.
+    pub(crate) other_route: Option<String>,
 }
 
 #[derive(Default, Serialize)]
@@ -40,7 +42,7 @@ pub(crate) struct Figures {
     pub(crate) mbit_per_second: Option<f64>,
     pub(crate) p50_ms: Option<f64>,
     pub(crate) p99_ms: Option<f64>,
-    /// The reason why a figure is missing.
+    /// A stall, or the reason why a figure is missing.
     pub(crate) remark: Option<String>,
 }
 
@@ -54,18 +56,22 @@ impl Figures {
         Self { per_second: bytes_per_second.map(|rate| rate / size as f64), ..Self::of_transfer(bytes_per_second) }
     }
 
-    pub(crate) fn of_calls(mut times: Vec<Duration>, size: usize, duration: Duration) -> Self {
+    /// `pending` is the longest wait of a call that the end of the row has cancelled.
+    pub(crate) fn of_calls(mut times: Vec<Duration>, pending: Duration, size: usize, duration: Duration) -> Self {
         let calls = times.len();
         if calls < MIN_CALLS {
-            return Self { remark: Some(format!("too few calls: {calls}")), ..Self::default() };
+            return Self { remark: Some(format!("too few calls ({calls})")), ..Self::default() };
         }
         times.sort_unstable();
         let percentile = |percent: usize| times[(calls * percent).div_ceil(100) - 1].as_secs_f64() * 1e3;
         let has_p99 = calls >= MIN_CALLS_FOR_P99;
+        // A stall delays so few calls that no percentile shows it.
+        let longest = pending.max(times[calls - 1]);
+        let stall = (longest > (duration / 4).max(10 * times[calls / 2])).then(|| format!("a call took {longest:.1?}"));
         Self {
             p50_ms: Some(percentile(50)),
             p99_ms: has_p99.then(|| percentile(99)),
-            remark: (!has_p99).then(|| format!("too few for p99: {calls}")),
+            remark: stall.or_else(|| (!has_p99).then(|| format!("no p99 of {calls} calls"))),
             ..Self::of_messages(Some((calls * size) as f64 / duration.as_secs_f64()), size)
         }
     }
@@ -77,16 +83,17 @@ impl fmt::Display for Report {
         writeln!(f, "route       {}", self.route)?;
         writeln!(f, "round trip  {} ms", number(self.round_trip_ms))?;
         writeln!(f, "packets     up to {} bytes", self.packet_size)?;
-        let back = self.loss_back_percent.map(|loss| format!(", {loss:.1} % back")).unwrap_or_default();
-        writeln!(f, "loss        {:.1} % there{back}, under load\n", self.loss_percent)?;
+        let back = self.loss_back_percent.map(|loss| format!(", {loss:.1} % from it")).unwrap_or_default();
+        writeln!(f, "loss        {:.1} % to the peer{back}, under load\n", self.loss_percent)?;
         write!(f, "{}", line("", ["per second", "Mbit/s", "p50, ms", "p99, ms"].map(Into::into), ""))?;
-        for Row { name, figures } in &self.rows {
+        for Row { name, figures, .. } in &self.rows {
             let cells = [figures.per_second, figures.mbit_per_second, figures.p50_ms, figures.p99_ms];
             let cells = cells.map(|cell| cell.map(number).unwrap_or_default());
             write!(f, "\n{}", line(name, cells, figures.remark.as_deref().unwrap_or_default()))?;
         }
-        if self.rows.iter().any(|row| row.figures.remark.is_some()) {
-            write!(f, "\nRows with too few results need more --seconds.")?;
+        let changes = Vec::from_iter(self.rows.iter().filter_map(|row| Some((row.name, row.other_route.as_ref()?))));
+        for rows in changes.chunk_by(|one, next| one.1 == next.1) {
+            write!(f, "\nThe route has changed in {} row(s) from \"{}\" on: {}.", rows.len(), rows[0].0, rows[0].1)?;
         }
         self.notes.iter().try_for_each(|note| write!(f, "\n{note}"))
     }

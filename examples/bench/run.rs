@@ -1,8 +1,10 @@
 //! One run: finds the peer and its route, and applies the loads in turn.
 
+use std::convert::Infallible;
 use std::io::IsTerminal;
 use std::time::Duration;
 
+use distribute::error::CallError;
 use distribute::membership::MemberState;
 use distribute::stats::{ConnectionStats, RelayReason, Route};
 use distribute::{Config, Node, NodeId, NodeName};
@@ -21,9 +23,12 @@ const ROWS: [(&str, Load); 8] = [
     ("small calls, 64 callers", Load::Calls { callers: 64, size: SMALL }),
     ("upload", Load::Upload),
     ("download", Load::Download),
-    ("small calls beside an upload", Load::CallsBesideUpload),
+    ("upload, with 1 small caller", Load::CallsBesideUpload),
     ("echo of 1 MiB, 4 callers", Load::Calls { callers: 4, size: LARGE }),
 ];
+
+/// Enough for one attempt. After an earlier failure, the next one may be minutes away.
+const PUNCHING_TIME: Duration = Duration::from_secs(15);
 
 const PINGS: usize = 11;
 
@@ -33,19 +38,28 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Bytes per poll on a link without a load.
 const IDLE_BYTES: u64 = 2000;
 
-pub(crate) async fn run(node: &Node, peer: &str, duration: Duration) -> Result<Report> {
-    show_progress(&format!("Looking for {peer}"));
+pub(crate) async fn run(node: &Node, peer: &str, duration: Option<Duration>) -> Result<Report> {
+    show_progress(&format!("Looking for {peer}, for up to {TIMEOUT:?}"));
     let peer = find(node, peer).await?;
+    let name = peer.name();
+    let gone = format!("{name} is gone: its process or its relay has stopped, or the network has failed");
     let report = tokio::select! {
-        biased;
-        down = node.monitor(peer.clone()) => Err(format!("the far side {} is gone: {:?}", peer.name(), down.reason).into()),
-        report = measure(node, &peer, duration) => report.map_err(|error| format!("{}: {}", peer.name(), explain(&*error)).into()),
+        _ = node.monitor(peer.clone()) => Err(gone.into()),
+        report = measure(node, &peer, duration) => match report {
+            Ok(report) => Ok(report),
+            Err(error) if node.sessions().contains(&peer) => Err(format!("{name}: {}", explain(&*error)).into()),
+            Err(error) => Err(format!("{gone} ({})", explain(&*error)).into()),
+        },
     };
     show_progress("");
     report
 }
 
 async fn find(node: &Node, text: &str) -> Result<NodeId> {
+    let seeds = node.join_report().await;
+    if let (None, Some((seed, error))) = (seeds.connected().next(), seeds.failed().next()) {
+        return Err(format!("cannot join {seed}: {}", explain(error)).into());
+    }
     let full = text.parse::<NodeName>().ok();
     let matching = || {
         let members = node.membership().members().into_iter().filter(|member| member.state == MemberState::Alive);
@@ -57,43 +71,54 @@ async fn find(node: &Node, text: &str) -> Result<NodeId> {
     let names = |ids: &[NodeId]| Vec::from_iter(ids.iter().map(|id| id.name().as_str())).join(", ");
     match &matching()[..] {
         [peer] => Ok(peer.clone()),
-        [] => match node.join_report().await.failed().next() {
-            Some((_, error)) => Err(format!("cannot join the cluster: {}", explain(error)).into()),
-            None => Err(format!("{text} is not among the members: {}", names(&node.membership().alive())).into()),
-        },
+        [] => {
+            let members = names(&node.membership().alive());
+            Err(format!("{text} is not among the members: {members}; check --peer and --join").into())
+        }
         several => Err(format!("{text} may mean {}", names(several)).into()),
     }
 }
 
-async fn measure(node: &Node, peer: &NodeId, duration: Duration) -> Result<Report> {
+async fn measure(node: &Node, peer: &NodeId, duration: Option<Duration>) -> Result<Report> {
     let far = BenchClient::new(node, peer.name());
-    let mut reservation = far.begin().timeout(TIMEOUT).idle_timeout(None).await?;
-    let is_debug_build = match reservation.next().await.ok_or("it has refused the run")?? {
+    let begin = async {
+        let mut reservation = far.begin().timeout(TIMEOUT).idle_timeout(None).await?;
+        Ok::<_, CallError>((reservation.next().await.transpose()?, reservation))
+    };
+    let (admission, _reservation) = match begin.await {
+        Err(CallError::NoSuchMethod(_)) => return Err("it does not run `bench --wait`".into()),
+        other => other?,
+    };
+    let is_debug_build = match admission.ok_or("it has refused the run")? {
         Admission::Accepted { is_debug_build } => is_debug_build || cfg!(debug_assertions),
         Admission::Busy(other) => return Err(format!("it is busy with a run of {}", other.name()).into()),
     };
     let link = Link { node, peer };
     show_progress("Waiting for a direct route");
     let route = link.wait_for_route().await?;
-    let loads = Loads { far: far.clone(), round_trip: link.round_trip().await?, duration };
+    let round_trip = link.round_trip().await?;
+    let loads = Loads::new(far.clone(), round_trip, duration);
 
     let mut notes =
         Vec::from_iter(is_debug_build.then(|| "A side is a debug build; use --release on both.".to_owned()));
-    let mut routes = vec![route.clone()];
     let mut rows = Vec::new();
     for (at, (name, load)) in ROWS.into_iter().enumerate() {
         show_progress(&format!("[{}/{}] {name}", at + 1, ROWS.len()));
-        link.wait_until_idle(loads.round_trip).await?;
-        rows.push(Row { name, figures: loads.run(load).await? });
-        let now = link.stats().await?.0;
-        if routes.last().map(describe) != Some(describe(&now)) {
-            notes.push(format!("The route has changed during \"{name}\", and is then {}.", describe(&now)));
-            routes.push(now);
-        }
+        link.wait_until_idle(round_trip).await?;
+        let mut other_route = None;
+        let figures = tokio::select! {
+            figures = loads.run(load) => figures?,
+            never = link.watch_route(&route, &mut other_route) => match never {},
+        };
+        rows.push(Row { name, figures, other_route });
     }
-    if routes.iter().any(|route| matches!(route, Route::Relayed { .. })) {
-        let limit = Config::default().relay.max_rate_per_member as f64 * 8e-6;
-        notes.push(format!("By default, a relay forwards at most {limit:.0} Mbit/s for each sender."));
+    if matches!(route, Route::Relayed { .. }) || rows.iter().any(|row| row.other_route.is_some()) {
+        let limit = Config::default().relay.max_rate_per_member;
+        notes.push(format!(
+            "By default, a relay forwards at most {} MiB/s ({:.0} Mbit/s) for each sender. The rest counts as loss.",
+            limit >> 20,
+            limit as f64 * 8e-6
+        ));
     }
     let loss_back = far.loss().timeout(TIMEOUT).await?;
     let connection = link.stats().await?.1;
@@ -101,7 +126,7 @@ async fn measure(node: &Node, peer: &NodeId, duration: Duration) -> Result<Repor
         from: node.name().clone(),
         to: peer.name().clone(),
         route: describe(&route),
-        round_trip_ms: loads.round_trip.as_secs_f64() * 1e3,
+        round_trip_ms: round_trip.as_secs_f64() * 1e3,
         packet_size: connection.mtu,
         loss_percent: 100.0 * connection.packet_loss(),
         loss_back_percent: loss_back.map(|loss| 100.0 * loss),
@@ -126,9 +151,23 @@ impl Link<'_> {
         }
     }
 
+    /// Notes the latest route that differs from that of the start.
+    async fn watch_route(&self, start: &Route, other: &mut Option<String>) -> Infallible {
+        loop {
+            let stats = self.node.stats().peers.into_iter().find(|stats| stats.id == *self.peer);
+            match stats.map_or((false, None), |stats| (stats.is_detoured, stats.route)) {
+                (true, _) => *other = Some("on a detour through a relay".to_owned()),
+                (_, Some(Route::Relayed { relay: None, .. }) | None) => *other = Some("interrupted".to_owned()),
+                (_, Some(route)) if !is_same_path(&route, start) => *other = Some(describe(&route)),
+                _ => {}
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
     /// Returns the route after hole punching.
     async fn wait_for_route(&self) -> Result<Route> {
-        let end = Instant::now() + TIMEOUT;
+        let end = Instant::now() + PUNCHING_TIME;
         loop {
             match self.stats().await?.0 {
                 Route::Relayed { reason: RelayReason::Pending, .. } if Instant::now() < end => {
@@ -161,6 +200,13 @@ impl Link<'_> {
             }
         }
         Ok(())
+    }
+}
+
+fn is_same_path(one: &Route, other: &Route) -> bool {
+    match (one, other) {
+        (Route::Relayed { relay: one, .. }, Route::Relayed { relay: other, .. }) => one == other,
+        _ => one == other,
     }
 }
 
