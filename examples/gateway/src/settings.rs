@@ -28,6 +28,12 @@ pub(crate) fn has_node() -> bool {
 
 /// Like `Node::from_env`, with the aliases, and with defaults for a try on one machine.
 pub(crate) fn node(default_cookie: impl FnOnce() -> Result<PathBuf, String>) -> Result<NodeBuilder, String> {
+    // The reader would take an empty value as none, and use a default.
+    for alias in ["NODE_NAME", "COOKIE_FILE"] {
+        if text(alias).is_ok_and(|text| text.as_deref() == Some("")) {
+            return Err(format!("{alias}: the value is empty"));
+        }
+    }
     let mut defaults: Vec<(&str, OsString)> = Vec::new();
     if !has_node() {
         defaults.push(("DISTRIBUTE_NODE_NAME", "shop@127.0.0.1".into()));
