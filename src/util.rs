@@ -11,3 +11,4 @@ pub(crate) mod random;
 pub(crate) mod recorders;
 pub(crate) mod sync;
 pub(crate) mod tasks;
+pub(crate) mod trees;

@@ -27,6 +27,7 @@ use crate::id::{HostName, NO_PORT, NodeName};
 use crate::proto::membership::Member;
 use crate::shared::Shared;
 use crate::shared::backoff::{Backoff, BackoffPolicy};
+use crate::util::tasks::spawn_boxed;
 
 /// A source of seeds, such as a file, a cloud API or a service registry.
 ///
@@ -357,7 +358,7 @@ impl Search {
             }
         }
         let (mut seeds, unresolved) = self.resolve(found).await;
-        seeds.sort();
+        seeds.sort_unstable();
         seeds.dedup();
         self.aliases.retain(|alias| seeds.binary_search(alias).is_ok());
         let live = KnownMembers::new(self.shared.id().name(), &self.shared.members.snapshot());
@@ -442,7 +443,7 @@ impl Search {
             }
             if is_connected && self.is_first {
                 self.is_first = false;
-                tokio::spawn(round.finish());
+                spawn_boxed(round.finish());
                 return;
             }
             if is_connected {

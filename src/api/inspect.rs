@@ -34,6 +34,7 @@ use crate::session::handlers::Class;
 use crate::shared::Shared;
 use crate::shared::method_stats::MethodStats;
 use crate::util::sync::lock;
+use crate::util::trees::IntoTree;
 use crate::views::names::SHARDS;
 use crate::wire::directory::Text;
 
@@ -250,7 +251,7 @@ impl Inspection for Inspector {
 
     async fn metrics(&self) -> BTreeMap<String, f64> {
         let stats = stats::node_stats(&self.begin_call());
-        stats.metrics().map(|(name, value)| (name.to_owned(), value)).collect()
+        stats.metrics().map(|(name, value)| (name.to_owned(), value)).into_tree()
     }
 
     async fn activity(&self) -> Activity {

@@ -14,6 +14,7 @@ use crate::shared::guests::{GateState, Opening, RoleState};
 use crate::transport::Connection;
 use crate::util::clock::now;
 use crate::util::sync::lock;
+use crate::util::tasks::spawn_boxed;
 use crate::wire::{CloseCode, NodeFlags, Purpose};
 
 /// Replaces a dial by name: a gate never dials, and a guest learns the name of its gate from the connection.
@@ -49,7 +50,7 @@ pub(super) fn admit(
         record(shared, &proven, refusal);
         Rejection { code: CloseCode::GUEST_REFUSED, reason: vec![refusal as u8] }
     })?;
-    tokio::spawn(supervise(shared.clone(), connection.clone(), name, grant.clone()));
+    spawn_boxed(supervise(shared.clone(), connection.clone(), name, grant.clone()));
     peer.grant = Some(grant);
     peer.flags = NodeFlags { not_dialable: true, client: true, ..NodeFlags::default() };
     peer.addresses.clear();

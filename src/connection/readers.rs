@@ -25,6 +25,7 @@ use crate::transport::connection::{Receiver, StreamError};
 use crate::util::clock::now;
 use crate::util::handoff::Handoff;
 use crate::util::sync::lock;
+use crate::util::tasks::SpawnBoxed;
 use crate::wire::directory::{MAX_NUMBERED, is_background, numbered};
 use crate::wire::{
     Capability, CloseCode, ControlFrame, Frame, FrameReader, MAX_CONTROL, MAX_DECLARATION, MAX_OVERHEAD,
@@ -87,7 +88,7 @@ pub(super) async fn accept_streams(driver: Arc<ConnectionDriver>, control: Optio
     let mut item_readers = JoinSet::new();
     let mut allowed = 0;
     let reader = Reader::new(stream, frames, config.frame_timeout, driver.clone());
-    readers.spawn(read(reader, StreamKind::Control).in_current_span());
+    readers.spawn_boxed(read(reader, StreamKind::Control).in_current_span());
     let accepts_items = driver.session.capabilities.has(Capability::Streams);
     let mut next_items = pin!(accept_items(&driver, config.stream_timeout));
     loop {

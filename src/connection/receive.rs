@@ -20,6 +20,7 @@ use crate::shared::commands::PingAnswer;
 use crate::shared::pending_replies::{ArrivedReply, PendingReplies, ReplyOutcome, ReplyTicket};
 use crate::util::clock::now;
 use crate::util::sync::lock;
+use crate::util::tasks::spawn_boxed;
 use crate::wire::directory::DirectoryFrame;
 use crate::wire::{CallFrame, CallHeader, Capability, CloseCode, ControlFrame, Frame, MAX_CONTROL, ReplyFailure};
 
@@ -155,7 +156,7 @@ pub(super) fn receive_call(
 /// another node. They have three round trips, which is enough for a lost packet to be repeated.
 fn after_last_replies(shared: &Arc<Shared>, rtt: Duration, fail: impl FnOnce(&PendingReplies) + Send + 'static) {
     let shared = Arc::downgrade(shared);
-    tokio::spawn(async move {
+    spawn_boxed(async move {
         tokio::time::sleep(3 * rtt).await;
         if let Some(shared) = shared.upgrade() {
             fail(&shared.pending_replies);

@@ -15,6 +15,7 @@ use crate::shared::commands::SetupFailure;
 use crate::transport::Incoming;
 use crate::util::clock::now;
 use crate::util::tasks::SpawnBoxed;
+use crate::util::trees::IntoTree;
 
 /// Decides which incoming connections may start a handshake.
 #[derive(Debug)]
@@ -99,7 +100,7 @@ impl AdmissionControl {
 /// Returns the possible addresses of all known members, including dead ones, because they may return.
 fn possible_addresses(members: Vec<Member>, seen: &mut BTreeMap<NodeName, IpAddr>) -> HashSet<IpAddr> {
     let known = members.into_iter().filter(|member| member.state != MemberState::Left);
-    let known: BTreeMap<_, _> = known.map(|member| (member.id.name().clone(), member.addresses)).collect();
+    let known: BTreeMap<_, _> = known.map(|member| (member.id.name().clone(), member.addresses)).into_tree();
     seen.retain(|name, _| known.contains_key(name));
     let named = known.keys().filter_map(|name| match name.host_name() {
         HostName::Ip(ip) => Some(ip),

@@ -22,6 +22,7 @@ use crate::shared::lifecycle::Phase;
 use crate::shared::methods::Work;
 use crate::util::clock::now;
 use crate::util::tasks::spawn_boxed;
+use crate::util::trees::IntoTree;
 
 /// Time in which the idle actors of a stopped node end.
 const ACTOR_END_TIMEOUT: Duration = Duration::from_millis(100);
@@ -131,7 +132,7 @@ impl Shared {
         let handlers = self.methods.running_for_application() + actors.len();
         if handlers > 0 {
             let methods = self.methods.busy_methods();
-            let actors = BTreeSet::from_iter(actors);
+            let actors: BTreeSet<_> = actors.into_iter().into_tree();
             tracing::warn!(target: target::NODE, handlers, ?methods, ?actors, "handlers still running at shutdown timeout");
         }
         handlers
@@ -165,7 +166,7 @@ impl Shared {
     }
 
     fn abandon_duties(&self, phase: Phase) {
-        let work = BTreeSet::from_iter(self.lifecycle.abandon_duties(phase));
+        let work: BTreeSet<_> = self.lifecycle.abandon_duties(phase).into_iter().into_tree();
         if !work.is_empty() {
             tracing::warn!(target: target::NODE, ?phase, ?work, "work unfinished at shutdown timeout");
         }

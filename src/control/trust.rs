@@ -24,6 +24,7 @@ use crate::shared::commands::{EstablishedConnection, TrustCommand};
 use crate::transport::Connection;
 use crate::transport::tls::{Credentials, Expiry, Tls};
 use crate::util::tasks::SpawnBoxed;
+use crate::util::trees::IntoTree;
 use crate::wire::CloseCode;
 
 /// Number of connections that are checked in one batch. Each takes some tenths of a millisecond.
@@ -229,7 +230,7 @@ impl NodeTask {
     pub(crate) fn outdated_peers(&self) -> Vec<NodeName> {
         let established = self.entries.values().filter_map(|entry| self.established(entry));
         let outdated = established.filter(|(connection, _)| connection.is_outdated(&self.shared.tls));
-        let peers: BTreeSet<_> = outdated.map(|(_, peer)| peer.clone()).collect();
+        let peers: BTreeSet<_> = outdated.map(|(_, peer)| peer.clone()).into_tree();
         peers.into_iter().collect()
     }
 

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use crate::id::{NodeId, NodeName};
 use crate::proto::rendezvous::MAX_SMALL_CLUSTER;
+use crate::util::trees::IntoTree;
 
 /// Maximum number of members that the founder of a large cluster dials per `settle_delay`.
 const MAX_DIALS: usize = 256;
@@ -275,7 +276,7 @@ impl Bootstrap {
                 names.iter().find(|name| !is_up(name)).cloned().map(Obstacle::MissingSeed)
             }
             BootstrapPlan::Expect(expected) => {
-                let up = others().collect::<BTreeSet<_>>().len() + 1;
+                let up = others().into_tree::<BTreeSet<_>>().len() + 1;
                 (up < *expected).then_some(Obstacle::TooFewNodes { up, expected: *expected })
             }
         };

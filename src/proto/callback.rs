@@ -14,7 +14,7 @@
 //!
 //! The same requests open relays to a member whose direct path has failed: see [`Input::Offer`].
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
@@ -107,7 +107,7 @@ pub(crate) struct CallBacks {
     connected: BTreeMap<ShortId, NodeId>,
     requests: BTreeMap<NodeName, Request>,
     /// Times of the unanswered requests for an [`Input::Offer`], by peer and relay.
-    offers: BTreeMap<(ShortId, ShortId), Instant>,
+    offers: HashMap<(ShortId, ShortId), Instant>,
     /// Time of the next step of each request.
     steps: Deadlines<NodeName>,
     /// Times by which new members have connected to their relays, the earliest first.
@@ -117,7 +117,7 @@ pub(crate) struct CallBacks {
     /// Time at which expired requests were last removed.
     pruned: Option<Instant>,
     /// New addresses to be reported to peers, by the relay that is being dialled for them.
-    unreported: BTreeMap<NodeName, BTreeMap<ShortId, SocketAddr>>,
+    unreported: HashMap<NodeName, BTreeMap<ShortId, SocketAddr>>,
     outputs: VecDeque<Output>,
 }
 
@@ -162,12 +162,12 @@ impl CallBacks {
             step_timeout: MIN_STEP_TIMEOUT,
             connected: BTreeMap::new(),
             requests: BTreeMap::new(),
-            offers: BTreeMap::new(),
+            offers: HashMap::new(),
             steps: Deadlines::new(),
             joining: VecDeque::new(),
             forwarded: BTreeMap::new(),
             pruned: None,
-            unreported: BTreeMap::new(),
+            unreported: HashMap::new(),
             outputs: VecDeque::new(),
         }
     }

@@ -18,6 +18,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crate::id::{MailboxId, NodeId, NodeName};
+use crate::util::trees::IntoTree;
 use crate::wire::directory::Text;
 use crate::wire::directory::monitor::{DeliveryPoint, MailboxEnd, MonitorFrame as Frame};
 
@@ -297,7 +298,7 @@ impl Monitors {
         }
         self.redial = None;
         let waiting = self.nodes.keys().map(NodeId::name).filter(|name| !self.sessions.contains_key(*name));
-        let waiting: BTreeSet<_> = waiting.filter(|name| *name != self.id.name()).cloned().collect();
+        let waiting: BTreeSet<_> = waiting.filter(|name| *name != self.id.name()).cloned().into_tree();
         for name in waiting {
             self.dial(name);
         }

@@ -26,6 +26,7 @@ use std::time::{Duration, Instant};
 
 use crate::id::{NodeName, is_dialable};
 use crate::proto::deadlines::Deadlines;
+use crate::util::trees::IntoTree;
 use crate::wire::{ControlFrame, MAX_CANDIDATES};
 
 /// Time limit for the direct handshake, and for each step before it.
@@ -384,7 +385,7 @@ impl HolePunching {
     fn send_candidates(&mut self, name: &NodeName, theirs: &[SocketAddr]) {
         let shares_nat = self.shares_nat(theirs);
         let local = self.local.iter().filter(|address| shares_nat || !is_private(address.ip()));
-        let addresses: BTreeSet<_> = self.public_addresses().chain(local).copied().collect();
+        let addresses: BTreeSet<_> = self.public_addresses().chain(local).copied().into_tree();
         let addresses = addresses.into_iter().filter(|_| self.is_enabled).take(MAX_CANDIDATES).collect();
         let frame = ControlFrame::Candidates { is_hard_nat: self.is_hard_nat(), addresses };
         self.outputs.push_back(Output::Send { peer: name.clone(), frame });

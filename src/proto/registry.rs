@@ -32,6 +32,7 @@ use self::selection::Selection;
 use crate::error::RegistryError;
 use crate::id::{MailboxId, NodeId, NodeName, max_generation};
 use crate::names::ByName;
+use crate::util::trees::IntoTree;
 use crate::wire::directory::Text;
 use crate::wire::directory::registry::{ClaimId, RegistryFrame as Frame, RegistryRequest, RegistryResponse};
 use crate::wire::directory::replication::EntryState;
@@ -587,7 +588,7 @@ impl Registry {
             delays: Delays::new(params.arbiter_timeout, params.grant_timeout),
             params,
             rng: fastrand::Rng::with_seed(seed),
-            scopes: scopes.iter().map(|scope| (scope.clone(), ScopeState::default())).collect(),
+            scopes: scopes.iter().map(|scope| (scope.clone(), ScopeState::default())).into_tree(),
             clock: 0,
             started: now,
             clock_offset: 0,

@@ -33,6 +33,7 @@ use self::peer::{PeerProgress, SendProgress, Sources};
 use self::replica::{ApplyResult, Batch, Liveness, Owners};
 use self::spread::Spread;
 use crate::id::{NodeId, NodeName, Source};
+use crate::util::trees::IntoTree;
 use crate::wire::directory::Text;
 use crate::wire::directory::replication::{
     Entries, Entry, EntryKey, EntryState, OwnLogSummary, ReplicationFrame as Frame,
@@ -209,7 +210,7 @@ impl Replication {
             limits,
             rng,
             scopes: scopes.to_vec(),
-            own: scopes.iter().map(|scope| (scope.clone(), Log::default())).collect(),
+            own: scopes.iter().map(|scope| (scope.clone(), Log::default())).into_tree(),
             owners: Owners::default(),
             peers: BTreeMap::new(),
             syncing: BTreeSet::new(),

@@ -22,6 +22,7 @@ use crate::session::outbox::broadcast::{GroupMessage, Mode};
 use crate::session::outbox::{Body, Outbox, OutgoingMessage};
 use crate::util::line::Line;
 use crate::util::sync::lock;
+use crate::util::tasks::boxed;
 use crate::wire::membership::MemberState;
 use crate::wire::{Schema, TraceContext};
 
@@ -141,7 +142,7 @@ impl State {
         let id = self.last_ticket;
         if *self.queue(shared, peer).redial.get_or_insert(id) == id {
             tracing::debug!(target: target::MESSAGE, %peer, "broadcasts skip an unreachable node");
-            shared.runtime.spawn(redial(shared.clone(), peer.clone(), id));
+            shared.runtime.spawn(boxed(redial(shared.clone(), peer.clone(), id)));
         }
     }
 
@@ -149,7 +150,7 @@ impl State {
         self.last_ticket += 1;
         let id = self.last_ticket;
         if *self.queue(shared, peer).dial.get_or_insert(id) == id {
-            shared.runtime.spawn(dial(shared.clone(), peer.clone(), id));
+            shared.runtime.spawn(boxed(dial(shared.clone(), peer.clone(), id)));
         }
     }
 }

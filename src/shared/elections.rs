@@ -15,6 +15,7 @@ use crate::shared::Shared;
 use crate::shared::commands::ElectionCommand;
 use crate::util::clock::{Clock, generation_now};
 use crate::util::sync::lock;
+use crate::util::tasks::SpawnBoxed;
 use crate::views::elections::{ElectionState, ElectionStatus, LeadershipStatus};
 use crate::vote_store::VoteDir;
 use crate::wire::directory::Text;
@@ -116,9 +117,19 @@ impl Shared {
     /// Runs a blocking operation in another thread, or directly if tests may have paused the clock.
     pub(crate) async fn blocking<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> Option<T> {
         match self.leaders.clock {
-            Clock::System => self.in_runtime(|| tokio::task::spawn_blocking(work)).await.ok(),
+            Clock::System => {
+                let (done, result) = tokio::sync::oneshot::channel();
+                // The box gives all callers one type of task.
+                let work: Box<dyn FnOnce() + Send> = Box::new(move || drop(done.send(work())));
+                self.spawn_blocking(work);
+                result.await.ok()
+            }
             Clock::Tokio(_) => Some(work()),
         }
+    }
+
+    fn spawn_blocking(&self, work: Box<dyn FnOnce() + Send>) {
+        self.in_runtime(|| tokio::task::spawn_blocking(work));
     }
 
     /// Asks the holder to release its leadership, and ends it after the duration of a lease at the latest. Returns its
@@ -147,8 +158,8 @@ impl Shared {
         let mut ending = JoinSet::new();
         for election in self.leaders.elections() {
             let shared = self.clone();
-            let end = async move { shared.end_leadership(&election, StepDownReason::Shutdown, None).await };
-            self.in_runtime(|| ending.spawn(end));
+            let end = async move { _ = shared.end_leadership(&election, StepDownReason::Shutdown, None).await };
+            self.in_runtime(|| ending.spawn_boxed(end));
         }
         while ending.join_next().await.is_some() {}
     }

@@ -17,6 +17,7 @@ use super::path::faults::PathFaults;
 use super::socket::batches::Batching;
 use super::socket::ports::Reports;
 use crate::util::handoff::{Handoff, then_poll_woken};
+use crate::util::tasks::SpawnBoxed;
 
 /// Runtime for the tasks of quinn, which own the socket.
 ///
@@ -46,7 +47,7 @@ impl Runtime {
         let socket = Arc::new(super::socket::udp::Socket::new(socket, reports.clone(), faults.clone())?);
         // The task ends with the runtime, and drops the socket first.
         let owned = (socket.clone(), self._released.clone());
-        self.tasks().spawn(async move {
+        self.tasks().spawn_boxed(async move {
             let owned = owned;
             owned.0.watch_errors().await;
         });

@@ -4,20 +4,22 @@ use std::pin::Pin;
 
 use tokio::task::{AbortHandle, JoinSet};
 
+pub(crate) fn boxed<T>(task: impl Future<Output = T> + Send + 'static) -> Pin<Box<dyn Future<Output = T> + Send>> {
+    Box::pin(task)
+}
+
 /// Like [`tokio::spawn`], at the cost of one more allocation. For tasks that start rarely.
 pub(crate) fn spawn_boxed(task: impl Future<Output = ()> + Send + 'static) {
-    let task: Pin<Box<dyn Future<Output = ()> + Send>> = Box::pin(task);
-    tokio::spawn(task);
+    tokio::spawn(boxed(task));
 }
 
-pub(crate) trait SpawnBoxed {
+pub(crate) trait SpawnBoxed<T> {
     /// Like [`JoinSet::spawn`], at the cost of one more allocation. For tasks that start rarely.
-    fn spawn_boxed(&mut self, task: impl Future<Output = ()> + Send + 'static) -> AbortHandle;
+    fn spawn_boxed(&mut self, task: impl Future<Output = T> + Send + 'static) -> AbortHandle;
 }
 
-impl SpawnBoxed for JoinSet<()> {
-    fn spawn_boxed(&mut self, task: impl Future<Output = ()> + Send + 'static) -> AbortHandle {
-        let task: Pin<Box<dyn Future<Output = ()> + Send>> = Box::pin(task);
-        self.spawn(task)
+impl<T: Send + 'static> SpawnBoxed<T> for JoinSet<T> {
+    fn spawn_boxed(&mut self, task: impl Future<Output = T> + Send + 'static) -> AbortHandle {
+        self.spawn(boxed(task))
     }
 }

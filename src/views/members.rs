@@ -10,6 +10,7 @@ use tokio::sync::watch;
 use crate::id::{NodeId, NodeName};
 use crate::proto::membership::{Member, MemberChange, MemberState};
 use crate::util::sync::lock;
+use crate::util::trees::IntoTree;
 use crate::views::reunions::Reunions;
 use crate::views::subscription::{Event, Subscribers, Subscription};
 
@@ -80,8 +81,8 @@ impl MemberView {
     pub(crate) fn new(event_capacity: usize, own: Member) -> Self {
         let name = own.id.name().clone();
         let state = State {
-            members: BTreeMap::from([(name.clone(), own)]),
-            live: BTreeSet::from([name.clone()]),
+            members: [(name.clone(), own)].into_iter().into_tree(),
+            live: [name.clone()].into_iter().into_tree(),
             own: name,
             dialable: BTreeSet::new(),
             died: BTreeMap::new(),

@@ -21,6 +21,7 @@ use crate::proto::node::directory::RegistryStats;
 use crate::proto::node::directory::RegistryStatus;
 use crate::proto::registry::{NameChangeReason, NameOwner};
 use crate::util::sync::lock;
+use crate::util::trees::IntoTree;
 use crate::views::subscription::{Event, Queue, Subscribers, Subscription};
 use crate::wire::directory::Text;
 
@@ -100,7 +101,7 @@ impl NameView {
     pub(crate) fn new(event_capacity: usize, scopes: impl IntoIterator<Item = Text>) -> Self {
         let scopes = scopes.into_iter().chain([Text::from("")]);
         Self {
-            tables: scopes.map(|scope| (scope.clone(), Arc::new(NameTable::new(scope, event_capacity)))).collect(),
+            tables: scopes.map(|scope| (scope.clone(), Arc::new(NameTable::new(scope, event_capacity)))).into_tree(),
             readiness: watch::Sender::new(Readiness::Starting),
             status: Mutex::default(),
             counters: NameCounters::default(),

@@ -9,6 +9,7 @@ use tokio::time::Instant;
 use super::Seed;
 use crate::error::ConnectError;
 use crate::id::NodeName;
+use crate::util::trees::IntoTree;
 
 /// Results of the connection attempts to a node's seeds, from [`Node::join_report`](crate::Node::join_report).
 ///
@@ -96,7 +97,7 @@ impl Joins {
                 let outcome = before.get(&seed).cloned().unwrap_or(JoinResult::Pending);
                 (seed, outcome)
             };
-            state.seeds = seeds.into_iter().map(known).collect();
+            state.seeds = seeds.into_iter().map(known).into_tree();
         });
     }
 

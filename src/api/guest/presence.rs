@@ -13,6 +13,7 @@ use crate::event_log::target;
 use crate::id::NodeName;
 use crate::names::{Group, MAX_NAME_LEN};
 use crate::shared::Shared;
+use crate::util::tasks::SpawnBoxed;
 use crate::views::groups::{GroupChange, GroupEvent};
 use crate::views::sessions::{SessionChange, SessionEvent};
 use crate::views::subscription::Event;
@@ -113,7 +114,7 @@ impl Presence {
                 && member.mailbox != self.mailbox.id()
                 && self.present.contains(&guest)
             {
-                self.checks.spawn(check_session(self.gate.clone(), self.groups.clone(), guest));
+                self.checks.spawn_boxed(check_session(self.gate.clone(), self.groups.clone(), guest));
             }
         }
     }

@@ -233,7 +233,7 @@ pub(crate) fn health(shared: &Shared) -> Health {
     let sessions = shared.sessions();
     let mut connected_but_dead: Vec<_> =
         sessions.iter().map(|session| &session.peer).filter(is_dead).cloned().collect();
-    connected_but_dead.sort();
+    connected_but_dead.sort_unstable();
     let faults = shared.path_faults();
     let mut unreached = shared.unreached_members();
     // A fault says more, because it has the cause.

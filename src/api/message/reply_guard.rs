@@ -10,6 +10,7 @@ use tokio::time::Instant;
 use crate::id::NodeId;
 use crate::session::mailbox_calls::ReceivedCall;
 use crate::util::sync::lock;
+use crate::util::tasks::boxed;
 use crate::wire::{Explanation, ReplyFailure};
 
 /// State that the clones of a `ReplyTo` share on the node of the called mailbox. The call fails when the last clone is
@@ -133,7 +134,7 @@ impl Drop for ReplyGuard {
         // A task that ends drops its `ReplyTo` before its mailbox. The report waits for that, so that the caller learns
         // that the mailbox is closed.
         if let Ok(runtime) = Handle::try_current() {
-            runtime.spawn(async move { drop(report) });
+            runtime.spawn(boxed(async move { drop(report) }));
         }
     }
 }

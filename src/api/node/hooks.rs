@@ -12,6 +12,7 @@ use crate::event_log::target;
 use crate::shared::{Shared, current};
 use crate::util::clock::now;
 use crate::util::sync::lock;
+use crate::util::tasks::{boxed, spawn_boxed};
 
 /// A hook, which starts at its first poll.
 pub(super) type Hook = Pin<Box<dyn Future<Output = ()> + Send>>;
@@ -66,7 +67,7 @@ impl DrainHooks {
         }
         for (hook, running) in hooks {
             let supervise = async move {
-                let mut task = tokio::spawn(current::within_hooks(address, running, hook));
+                let mut task = tokio::spawn(boxed(current::within_hooks(address, running, hook)));
                 match timeout_at(deadline, &mut task).await {
                     Ok(Err(error)) if error.is_panic() => tracing::warn!(target: target::NODE, "drain hook panicked"),
                     Ok(_) => {}
@@ -76,7 +77,7 @@ impl DrainHooks {
                     }
                 }
             };
-            shared.in_runtime(|| tokio::spawn(supervise));
+            shared.in_runtime(|| spawn_boxed(supervise));
         }
         if !self.running.is_closed() {
             let _ = shared.in_runtime(|| timeout_at(deadline, self.running.closed())).await;

@@ -84,7 +84,7 @@ impl Node {
         let shared = self.shared();
         let mut peers: Vec<_> =
             shared.sessions().iter().map(|session| shared.members.raise(session.peer.clone())).collect();
-        peers.sort();
+        peers.sort_unstable();
         peers
     }
 

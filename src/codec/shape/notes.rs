@@ -6,6 +6,7 @@
 use std::fmt;
 
 use super::{Member, Part, PartId, Shape};
+use crate::util::trees::IntoTree;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Note {
@@ -97,7 +98,7 @@ impl Shape {
             && let Some(carrier) = self.parts.pop_if(|part| matches!(part, Part::Struct(_)))
         {
             self.notes =
-                carrier.members().iter().filter_map(|it| Some((it.part, Note::parse(&it.names[0])?))).collect();
+                carrier.members().iter().filter_map(|it| Some((it.part, Note::parse(&it.names[0])?))).into_tree();
         }
     }
 

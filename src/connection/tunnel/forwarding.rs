@@ -23,6 +23,7 @@ use crate::transport::tunnel::channels::Channels;
 use crate::transport::tunnel::exit::Exit;
 use crate::transport::tunnel::routes::Route;
 use crate::util::sync::lock;
+use crate::util::tasks::SpawnBoxed;
 use crate::views::members::MemberView;
 use crate::wire::tunnel::{CONTROL_CHANNEL, ChannelFailure, ChannelId, TunnelFrame};
 use crate::wire::{CloseCode, Purpose};
@@ -126,7 +127,7 @@ impl Forwarder {
         let connection = reader.connection.clone();
         let exit = self.exit.clone();
         let mut receiving = JoinSet::new();
-        receiving.spawn(async move { exit.receive().await });
+        receiving.spawn_boxed(async move { exit.receive().await });
         tokio::select! {
             biased;
             _ = connection.closed() => {}

@@ -23,6 +23,7 @@ use crate::shared::tunnels::TunnelCommand;
 use crate::transport::Incoming;
 use crate::transport::tunnel::listener::{Listener, Upgrade};
 use crate::util::sync::lock;
+use crate::util::tasks::SpawnBoxed;
 use crate::wire::CloseCode;
 use crate::wire::tunnel::CONTROL_CHANNEL;
 
@@ -109,7 +110,7 @@ impl Server {
         }
         let ip = self.shared.tunnels.routes.new_ip();
         let (handshake, incoming) = oneshot::channel();
-        let task = tasks.spawn(self.clone().serve(ip, upgrade, incoming).in_current_span());
+        let task = tasks.spawn_boxed(self.clone().serve(ip, upgrade, incoming).in_current_span());
         slots.unauthenticated.push_back(Unauthenticated { ip, task, handshake: Some(handshake) });
     }
 

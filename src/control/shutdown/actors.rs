@@ -12,6 +12,7 @@ use crate::shared::Shared;
 use crate::shared::lifecycle::Phase;
 use crate::shared::mailboxes::actors::ActorProgress;
 use crate::shared::supervisors::Turns;
+use crate::util::trees::IntoTree;
 
 /// Time in which a peer applies the withdrawal of names and groups, in addition to two round trips.
 const WITHDRAWAL_DELAY: Duration = Duration::from_millis(10);
@@ -38,7 +39,7 @@ impl Shared {
 
     /// Returns the types of the actors with a running handler, unread messages or deferred replies.
     pub(super) fn busy_actors(&self) -> Vec<&'static str> {
-        let called: BTreeSet<_> = self.calls_to_actors().iter().map(|call| call.mailbox).collect();
+        let called: BTreeSet<_> = self.calls_to_actors().iter().map(|call| call.mailbox).into_tree();
         let mut actors = self.mailboxes.actors.backlogs();
         actors.retain(|(mailbox, actor, arrived)| actor.is_behind(*arrived) || called.contains(mailbox));
         actors.iter().map(|(_, actor, _)| actor.type_name).collect()
@@ -80,7 +81,7 @@ impl Shared {
         };
         if !self.wait_until(deadline, ended).await {
             let late = self.actors_to_stop();
-            let types: BTreeSet<_> = late.iter().map(|(_, actor)| actor.type_name).collect();
+            let types: BTreeSet<_> = late.iter().map(|(_, actor)| actor.type_name).into_tree();
             tracing::warn!(target: target::NODE, actors = late.len(), ?types, "actors still running at shutdown timeout");
         }
     }

@@ -7,6 +7,7 @@ use super::Mutation;
 use super::recovery::{Responses, consistent_quorum};
 use super::vote::VotedFor;
 use super::{Election, Role, Time};
+use crate::util::trees::IntoTree;
 use crate::wire::election::{ElectionMessage, LeaseRelease, MAX_NUMBER};
 
 /// Voters that would vote for this node.
@@ -52,7 +53,7 @@ impl Election {
             return self.become_candidate(None, now);
         }
         self.round += 1;
-        let granted = self.context.index.into_iter().collect();
+        let granted = self.context.index.into_iter().into_tree();
         self.role = Role::PreCandidate(PreVoteRound { granted, retry_at: now + self.context.params.heartbeat });
         self.send_all(&ElectionMessage::PreVote { round: self.round });
         self.count_pre_votes(now);
@@ -144,7 +145,7 @@ impl Election {
                 candidacy.retry_at = next;
                 (
                     ElectionMessage::RequestVote { release: candidacy.release.clone() },
-                    candidacy.votes.keys().copied().collect(),
+                    candidacy.votes.keys().copied().into_tree(),
                 )
             }
             _ => return,

@@ -48,7 +48,7 @@ const TWO_WITHOUT_DISK: &str = "two voters need a vote directory; use one or thr
 
 /// Sorts the names, and checks that they are unique, dialable and not too many.
 fn sorted(mut names: Vec<NodeName>) -> Result<Vec<NodeName>, ElectionError> {
-    names.sort();
+    names.sort_unstable();
     if let Some(pair) = names.windows(2).find(|pair| pair[0] == pair[1]) {
         return invalid(format!("voter {} is listed twice", pair[0]));
     }
@@ -148,7 +148,7 @@ impl Voters {
         let majority_value = |is_included: &dyn Fn(&NodeName) -> bool, size: usize| {
             let indices = self.names().iter().enumerate().filter(|(_, name)| is_included(name));
             let mut values: Vec<T> = indices.filter_map(|(index, _)| value_of(index)).collect();
-            values.sort_by(|one, other| other.cmp(one));
+            values.sort_unstable_by(|one, other| other.cmp(one));
             values.into_iter().nth(majority(size) - 1)
         };
         let reached = majority_value(&|_| true, self.names().len())?;

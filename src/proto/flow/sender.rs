@@ -17,6 +17,7 @@ pub(crate) use self::requests::{AcceptedSend, Backlog, BlockedSendId, Output, Se
 use super::buffer::{Buffer, SendBuffer, SizeClass, Usage};
 use super::{BroadcastCounts, RecentSet};
 use crate::id::BySerial;
+use crate::util::trees::IntoTree;
 use crate::wire::MAX_SHORT_BODY;
 
 /// Number of closed mailboxes of the peer that are remembered, so that a send to them fails at once. A message to a
@@ -198,7 +199,7 @@ impl<T> FlowSender<T> {
 
     /// Returns the mailboxes with blocked messages, in ascending order.
     pub(crate) fn blocked_mailboxes(&self) -> BTreeSet<u64> {
-        self.flows.iter().filter(|(_, flow)| !flow.waiting.is_empty()).map(|(mailbox, _)| *mailbox).collect()
+        self.flows.iter().filter(|(_, flow)| !flow.waiting.is_empty()).map(|(mailbox, _)| *mailbox).into_tree()
     }
 
     /// Returns the limit that the first blocked messages to a mailbox need, unless the flow has it.

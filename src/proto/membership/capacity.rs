@@ -8,7 +8,7 @@
 //!
 //! So the nodes that exist find each other, and a name keeps one owner, however many members are invented.
 
-use std::collections::BTreeSet;
+use std::collections::HashSet;
 use std::time::Instant;
 
 use super::table::{Record, Slot};
@@ -37,7 +37,7 @@ impl Membership {
         if self.with_session.len() + joining.len() + 1 < self.params.max_members || !is_new(&peer) {
             return true;
         }
-        let new: BTreeSet<_> = joining.chain([peer]).filter(is_new).collect();
+        let new: HashSet<_> = joining.chain([peer]).filter(is_new).collect();
         let kept = self.with_session.iter().filter(|slot| self.is_kept(**slot)).count();
         kept + new.len() < self.params.max_members
     }

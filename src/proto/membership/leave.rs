@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use super::table::Slot;
 use super::{MemberChange, MemberState, Membership, Output, PacketPriority, Transport};
+use crate::util::trees::IntoTree;
 use crate::wire::membership::SwimFrame;
 
 /// Number of peers that receive the leave message on a stream in a small cluster, and that must acknowledge it in a
@@ -86,7 +87,7 @@ impl Membership {
     /// Looks for the remaining members if almost all peers have left. Most others may be gone too, and dialling them one
     /// after the other would take a timeout each.
     pub(super) fn on_peer_left(&mut self, now: Instant) {
-        let peers: BTreeSet<_> = self.peers.iter().map(|peer| peer.slot).filter(|slot| self.is_live(*slot)).collect();
+        let peers: BTreeSet<_> = self.peers.iter().map(|peer| peer.slot).filter(|slot| self.is_live(*slot)).into_tree();
         if self.has_left || peers.len() >= MIN_PEERS || now < self.next_search || !self.was_recently_large(now) {
             return;
         }

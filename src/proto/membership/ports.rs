@@ -216,9 +216,9 @@ impl Membership {
         let peers = self.peers.iter().map(|peer| peer.slot);
         let mut peers: Vec<_> = peers.filter(|slot| *slot != subject && self.is_live(*slot)).collect();
         self.rng.shuffle(&mut peers);
-        peers.sort_by_key(|slot| !self.is_neighbour(*slot));
-        let neighbours = peers.iter().filter(|slot| count > 0 && self.is_neighbour(**slot)).count();
-        for peer in peers.into_iter().take(count.max(neighbours)) {
+        let (neighbours, others): (Vec<_>, Vec<_>) = peers.into_iter().partition(|slot| self.is_neighbour(*slot));
+        let count = if count > 0 { count.max(neighbours.len()) } else { 0 };
+        for peer in neighbours.into_iter().chain(others).take(count) {
             self.send(peer, Transport::Datagram, PacketPriority::Gossip, std::slice::from_ref(&report));
         }
     }

@@ -48,7 +48,7 @@ impl Membership {
             return;
         }
         let mut servers = self.near_servers();
-        servers.sort_by_key(|slot| self.short_id_of(*slot).0.wrapping_sub(self.own_short_id().0));
+        servers.sort_unstable_by_key(|slot| self.short_id_of(*slot).0.wrapping_sub(self.own_short_id().0));
         let turn = self.turn_by_clock(now) / u128::from(self.scale());
         if let Some(turn) = turn.checked_rem(servers.len() as u128) {
             self.probe_periodically(servers[turn as usize], now);

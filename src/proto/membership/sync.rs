@@ -11,11 +11,12 @@
 //!
 //! Each packet is applied on its own, so an interrupted sync keeps all received data.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::{Duration, Instant};
 
 use super::table::{self, BUCKETS, Record, Slot, key};
 use super::{Membership, PacketPriority, Transport};
+use crate::util::trees::IntoTree;
 use crate::wire::membership::{MemberInfo, MemberState, ShortId, Summary, SwimFrame};
 
 /// A sync that this node started.
@@ -54,7 +55,7 @@ impl SyncBudget {
     /// Returns the finest buckets within `of` that still get a response, and marks them as used.
     fn take_buckets(&mut self, of: &[u32], buckets: usize) -> BTreeSet<usize> {
         let finest = of.iter().flat_map(|bucket| (*bucket as usize..BUCKETS).step_by(buckets));
-        let finest: BTreeSet<_> = finest.filter(|n| self.open_buckets[n / 64] & (1 << (n % 64)) != 0).collect();
+        let finest: BTreeSet<_> = finest.filter(|n| self.open_buckets[n / 64] & (1 << (n % 64)) != 0).into_tree();
         for n in &finest {
             self.open_buckets[n / 64] &= !(1 << (n % 64));
         }
@@ -215,7 +216,7 @@ impl Membership {
         // A peer with few members uses few buckets, which may have to be divided further here.
         let buckets = buckets.max(bucket_count(self.table.len()));
         let differ = (0..buckets).filter(differs).map(|bucket| (bucket as u32, Vec::new()));
-        let mut summaries: BTreeMap<u32, Vec<Summary>> = differ.collect();
+        let mut summaries: BTreeMap<u32, Vec<Summary>> = differ.into_tree();
         for (_, record) in self.table.iter() {
             if let Some(bucket) = summaries.get_mut(&(table::bucket(record.identity.short, buckets) as u32)) {
                 bucket.push(summary(record));
@@ -246,7 +247,7 @@ impl Membership {
             self.counters.malformed += 1;
             return;
         }
-        let theirs: BTreeMap<ShortId, &Summary> = summaries.iter().map(|summary| (summary.subject, summary)).collect();
+        let theirs: HashMap<ShortId, &Summary> = summaries.iter().map(|summary| (summary.subject, summary)).collect();
         let of = self.peer_mut(from).map(|peer| peer.sync_budget.take_buckets(of, buckets)).unwrap_or_default();
         let mut lacking = Vec::new();
         for (slot, record) in self.table.iter().take_while(|_| !of.is_empty()) {
@@ -324,7 +325,7 @@ impl Membership {
     }
 
     pub(super) fn on_who_is(&mut self, from: Slot, subjects: &[ShortId], now: Instant) {
-        let known: BTreeSet<_> = subjects.iter().filter_map(|short| self.table.by_short(*short)).collect();
+        let known: BTreeSet<_> = subjects.iter().filter_map(|short| self.table.by_short(*short)).into_tree();
         let count = self.take_member_budget(from, known.len(), now);
         let known: Vec<_> = known.into_iter().take(count).collect();
         self.send_member_info(from, &known);

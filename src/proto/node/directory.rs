@@ -13,6 +13,7 @@ use crate::proto::deadlines::Deadlines;
 use crate::proto::monitor::{self, DownReason, Monitors};
 use crate::proto::registry::{self, ClaimResult, Registry, RequestId};
 use crate::proto::replication::{self, Change, ChangeCause, Replication};
+use crate::util::trees::IntoTree;
 use crate::wire::directory::monitor::MailboxEnd;
 use crate::wire::directory::registry::RegistryRequest;
 use crate::wire::directory::replication::{EndReason, EntryKey, EntryState, GroupMembership, ReplicationFrame};
@@ -280,7 +281,7 @@ impl Directory {
         let mut this = Self {
             is_client,
             withdrawal: None,
-            outbound_only: is_outbound_only.then(|| id.clone()).into_iter().collect(),
+            outbound_only: is_outbound_only.then(|| id.clone()).into_iter().into_tree(),
             fallback_arbiters: BTreeMap::new(),
             roles: Roles::default(),
             replication: Replication::new(id.clone(), &scopes, replication, rng.u64(..), now),

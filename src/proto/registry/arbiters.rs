@@ -33,6 +33,7 @@ use crate::proto::registry::bindings::NodeBinding;
 use crate::proto::registry::claimant::RETRY_DELAY;
 use crate::proto::registry::claims::{ClaimVote, ReceivedClaim, RoundId};
 use crate::proto::rendezvous;
+use crate::util::trees::IntoTree;
 use crate::wire::directory::registry::{
     ClaimId, ExpiredClaim, PendingGrant, RegistryFrame as Frame, RegistryRequest, RegistryResponse,
 };
@@ -283,7 +284,7 @@ impl Registry {
     fn start_handover(&mut self, scope: &Text, now: Instant) {
         let Some(scope_state) = self.scopes.get_mut(scope) else { return };
         let arbiters = &mut scope_state.arbiters;
-        let waiting: BTreeSet<NodeId> = arbiters.current.iter().filter(|node| **node != self.id).cloned().collect();
+        let waiting: BTreeSet<NodeId> = arbiters.current.iter().filter(|node| **node != self.id).cloned().into_tree();
         let is_scheduled = arbiters.requested_all_at > Some(now);
         if let Some(handover) = arbiters.handover.as_mut().filter(|_| is_scheduled) {
             // The requests are already scheduled.
@@ -655,7 +656,7 @@ impl Registry {
         // A repeated claim keeps the highest timestamp of its votes.
         let same = scope_state.entry(name).votes().iter().chain(&old).filter(|vote| vote.claim_id == claim_id);
         let claimed_at = same.map(|vote| vote.claimed_at).fold(claimed_at, u64::max);
-        let reported = old.into_iter().flat_map(|vote| vote.reported).collect();
+        let reported = old.into_iter().flat_map(|vote| vote.reported).into_tree();
         let due = now + self.params.grant_timeout;
         let vote = ClaimVote { claim_id, serial, claimed_at, by: by.clone(), due, reported, is_bound: false };
         self.timers.insert(vote.timer(scope, name));

@@ -6,6 +6,7 @@ use std::time::Instant;
 use super::log::{Log, hash_log, is_tombstone, is_valid_state, size};
 use super::{Change, ChangeCause, Limits, Output, ProtocolViolation};
 use crate::id::{NodeId, Source};
+use crate::util::trees::IntoTree;
 use crate::wire::directory::Text;
 use crate::wire::directory::replication::{Entry, EntryKey, EntryState};
 
@@ -472,7 +473,7 @@ impl Replica {
     ) -> ApplyResult {
         let is_from_owner = batch.is_from_owner();
         let Some(mut snapshot) = self.snapshot.take() else { return ApplyResult::Gap };
-        let sent: BTreeSet<u64> = batch.entries.iter().map(|entry| entry.version).collect();
+        let sent: BTreeSet<u64> = batch.entries.iter().map(|entry| entry.version).into_tree();
         snapshot.stale.extend(self.log.versions(batch.since, batch.upto).filter(|version| !sent.contains(version)));
         self.partial_upto = self.partial_upto.max(batch.upto);
         for entry in batch.entries {

@@ -15,6 +15,7 @@ use super::log::hash_log;
 use super::{Output, ProtocolViolation, Replication};
 use crate::id::NodeId;
 use crate::proto::rendezvous;
+use crate::util::trees::IntoTree;
 use crate::wire::directory::Text;
 use crate::wire::directory::replication::{LOG_BUCKETS, LogSummary, ReplicationFrame as Frame};
 
@@ -67,7 +68,7 @@ fn bucket(owner: &NodeId) -> usize {
 
 impl Replication {
     pub(crate) fn set_neighbours(&mut self, neighbours: Vec<NodeId>) {
-        self.spread.neighbours = neighbours.into_iter().collect();
+        self.spread.neighbours = neighbours.into_iter().into_tree();
         self.spread.on_change();
     }
 

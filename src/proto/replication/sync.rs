@@ -17,6 +17,7 @@ use super::peer::{FullSync, NewerLog, PeerProgress, Sources};
 use super::replica::Liveness;
 use super::{Output, ProtocolViolation, Replication};
 use crate::id::NodeId;
+use crate::util::trees::IntoTree;
 use crate::wire::directory::Text;
 use crate::wire::directory::replication::{LogSummary, ReplicationFrame as Frame};
 
@@ -168,8 +169,13 @@ impl Replication {
         let is_retry = is_retry && !syncing.is_too_large(&self.limits);
         let missed_before = is_retry.then(|| std::mem::take(&mut syncing.missing));
         let retries = if is_retry { syncing.retries.saturating_add(1) } else { 0 };
-        *syncing =
-            FullSync { pending: Some(pending.collect()), missing: BTreeMap::new(), retries, missed_before, ..*syncing };
+        *syncing = FullSync {
+            pending: Some(pending.into_tree()),
+            missing: BTreeMap::new(),
+            retries,
+            missed_before,
+            ..*syncing
+        };
         for scope in scopes {
             self.send_vector_request(peer, &scope);
         }

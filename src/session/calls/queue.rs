@@ -110,7 +110,7 @@ impl SmallFrames {
     fn compact(&mut self) {
         let mut kept_from = 0;
         let mut removed = 0;
-        self.requests.sort_by_key(|request| request.at.start);
+        self.requests.sort_unstable_by_key(|request| request.at.start);
         self.requests.retain_mut(|Request { at, cost, .. }| {
             if cost.is_some() {
                 *at = at.start - removed..at.end - removed;
@@ -121,7 +121,7 @@ impl SmallFrames {
             }
             cost.is_some()
         });
-        self.requests.sort_by_key(|request| request.id);
+        self.requests.sort_unstable_by_key(|request| request.id);
         self.bytes.drain(kept_from - removed..kept_from);
         debug_assert_eq!(removed, self.withdrawn);
         self.withdrawn = 0;

@@ -20,6 +20,7 @@ use crate::session::schemas::PeerSchemas;
 use crate::shared::Shared;
 use crate::util::clock::now;
 use crate::util::sync::lock;
+use crate::util::tasks::spawn_boxed;
 use crate::wire::{CallFrame, CallHeader, CallStatus, CloseCode, RequestOptions, ResponseMode};
 
 /// Handles a request of a peer: passes the method's handler to `run`, or rejects the call. Never waits.
@@ -131,7 +132,7 @@ impl Methods {
 /// Runs the handler of a local stream, which neither a deadline nor the end of a session would stop.
 fn spawn_until_stop(shared: Arc<Shared>, handler: Handler) {
     let Some(work) = handler.start() else { return };
-    tokio::spawn(async move {
+    spawn_boxed(async move {
         tokio::select! {
             biased;
             () = shared.closing() => {}

@@ -199,6 +199,7 @@ async fn another_node_at_the_address_is_bypassed_and_reported() {
     let nodes = start_cluster([world.builder("n", 1), world.builder("n", 2), moved]).await;
     assert_eq!(nodes[1].connect(nodes[2].name()).await, Ok(nodes[2].id()));
     assert!(is_relayed(&nodes[1], &nodes[2]));
+    until("the health has the error", || reported(&nodes[1], &nodes[2]).is_some()).await;
     assert_eq!(reported(&nodes[1], &nodes[2]), Some(ConnectError::Auth(AuthError::NameMismatch)));
 }
 

@@ -82,7 +82,7 @@ impl Refusals {
         } else {
             (&mut refusing, self.turns - rounds)
         };
-        candidates.sort();
+        candidates.sort_unstable();
         *seeds = vec![candidates[index % candidates.len()].clone()];
         self.turns += 1;
         self.next_turn = now + TURN_INTERVAL;

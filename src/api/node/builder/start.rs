@@ -1,6 +1,5 @@
 //! Start of a node: checking its options, binding its sockets, and spawning its tasks.
 
-use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -55,7 +54,7 @@ struct RunOptions {
     cluster: ClusterName,
     seeds: Seeds,
     bootstrap_expect: Option<usize>,
-    scopes: BTreeSet<Label>,
+    scopes: Vec<Label>,
     zone: Option<Label>,
     conflict_policy: ConflictPolicy,
     name_policies: Vec<(NameFilter, ConflictPolicy)>,
@@ -106,7 +105,9 @@ pub(super) async fn run(mut builder: NodeBuilder) -> Result<Node, StartError> {
 fn check(mut builder: NodeBuilder) -> Result<(BindOptions, RunOptions), StartError> {
     let name = builder.name?;
     let cluster = builder.cluster?;
-    let scopes = builder.scopes.into_iter().collect::<Result<BTreeSet<_>, _>>()?;
+    let mut scopes = builder.scopes.into_iter().collect::<Result<Vec<_>, _>>()?;
+    scopes.sort_unstable();
+    scopes.dedup();
     let zone = builder.zone.transpose()?;
     if scopes.len() > MAX_SCOPES {
         return Err(StartError::LimitReached { what: "scopes", max: MAX_SCOPES });

@@ -1,6 +1,6 @@
 //! The lines of a node file.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::fs::File;
 use std::io::Read;
 use std::path::Path;
@@ -75,7 +75,7 @@ fn is_secret(value: &Value) -> bool {
 }
 
 fn parse(path: &Arc<Path>, text: &str) -> Result<BTreeMap<Setting, Value>, SettingsError> {
-    let mut first_lines = BTreeMap::new();
+    let mut first_lines = HashMap::new();
     let mut values = BTreeMap::new();
     for (line, number) in text.lines().flat_map(|line| line.split('\r')).map(trim).zip(1..) {
         if line.is_empty() || line.starts_with('#') {
@@ -84,7 +84,7 @@ fn parse(path: &Arc<Path>, text: &str) -> Result<BTreeMap<Setting, Value>, Setti
         let place = format!("{}, line {number}", path.display());
         let (setting, rest) = split(line).map_err(|reason| SettingsError::new(place.clone(), None, reason))?;
         let invalid = |reason: String| SettingsError::new(format!("{place}: {setting}"), Some(setting.name()), reason);
-        if let Some(first) = first_lines.insert(setting, number) {
+        if let Some(first) = first_lines.insert(setting.name(), number) {
             return Err(invalid(format!("line {first} has this name too")));
         }
         let text = value_in(setting, rest).map_err(|reason| invalid(reason.to_owned()))?;

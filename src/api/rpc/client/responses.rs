@@ -31,6 +31,7 @@ use crate::shared::Shared;
 use crate::shared::method_stats::Verdict;
 use crate::shared::methods::{HandlerRequest, stream_local};
 use crate::util::sync::lock;
+use crate::util::tasks::spawn_boxed;
 use crate::wire::CallStatus;
 
 /// Request of a streaming call.
@@ -338,7 +339,7 @@ impl Responses {
             source.forget();
             drop(delays_drain);
         };
-        self.shared.in_runtime(|| tokio::spawn(finishing));
+        self.shared.in_runtime(|| spawn_boxed(finishing));
     }
 
     fn close(&mut self, result: Result<(), CallError>) {

@@ -18,6 +18,7 @@ use crate::session::calls::items::{CallEnd, Item};
 use crate::session::calls::streams::ItemReader;
 use crate::session::schemas::TypeInfo;
 use crate::shared::{Shared, with_decoding_node};
+use crate::util::tasks::boxed;
 use crate::wire::CallStatus;
 
 /// Streamed requests of a call, in the order in which they were sent. Also a [`Stream`](futures_core::Stream).
@@ -53,7 +54,7 @@ impl Permission {
     fn renew(current: &mut Option<Self>, shared: &Shared, reader: &ItemReader) {
         let Some(item) = reader.blocked() else { return };
         if current.as_ref().is_none_or(|current| current.item != item) {
-            let task = shared.in_runtime(|| tokio::spawn(reader.clone().permit(item)));
+            let task = shared.in_runtime(|| tokio::spawn(boxed(reader.clone().permit(item))));
             *current = Some(Self { item, task });
         }
     }

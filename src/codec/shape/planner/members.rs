@@ -10,6 +10,7 @@ use crate::codec::shape::plan::{Access, Fields, Link, Links, Missing, Op};
 use crate::codec::shape::{Member, Part, PartId};
 use crate::codec::token::Scalar;
 use crate::error::CodecError;
+use crate::util::trees::IntoTree;
 
 fn names(members: &[Member]) -> impl DoubleEndedIterator<Item = (&str, usize)> {
     members.iter().enumerate().flat_map(|(at, member)| member.names.iter().map(move |name| (&name[..], at)))
@@ -82,7 +83,7 @@ impl Planner<'_> {
             let op = self.op(member.part, taken.part, tail(at));
             all.push(Link { name: name.clone(), part: member.part, to: Some((pair, op)) });
         }
-        Links { all, by_name: names(from).map(|(name, at)| (name.to_owned(), at)).collect() }
+        Links { all, by_name: names(from).map(|(name, at)| (name.to_owned(), at)).into_tree() }
     }
 
     pub(super) fn guess_rename(&mut self, sent: &str, taken: &str) {

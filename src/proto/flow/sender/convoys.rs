@@ -3,6 +3,7 @@
 //! Each of their readers makes space at another time, and would otherwise get its own copy of the body. The test
 //! `members_with_different_speeds_share_a_long_body` checks the saving.
 
+use crate::util::trees::IntoTree;
 use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Debug)]
@@ -21,7 +22,7 @@ pub(super) struct Convoys {
 
 impl Convoys {
     pub(super) fn start(&mut self, ticket: u64, members: &[u64]) {
-        self.by_ticket.insert(ticket, Convoy { members: members.to_vec(), late: members.iter().copied().collect() });
+        self.by_ticket.insert(ticket, Convoy { members: members.to_vec(), late: members.iter().copied().into_tree() });
     }
 
     pub(super) fn contains(&self, ticket: u64) -> bool {
