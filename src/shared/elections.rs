@@ -118,7 +118,7 @@ impl Shared {
     pub(crate) async fn blocking<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> Option<T> {
         match self.leaders.clock {
             Clock::System => {
-                let (done, result) = tokio::sync::oneshot::channel();
+                let (done, result) = oneshot::channel();
                 // The box gives all callers one type of task.
                 let work: Box<dyn FnOnce() + Send> = Box::new(move || drop(done.send(work())));
                 self.spawn_blocking(work);
