@@ -210,6 +210,7 @@ say "All three have renewed their certificates during $(calls) calls, of which n
 operate "node revoke"
 grep -q "ann@laptop" "$work/output" || fail "revoke does not say where to copy the list"
 for node in cloud ann; do cp "$work/operator/pki/revoked.pem" "$work/$node/"; done
+within 20 "the relay applies the list" has_changed cloud 2
 within 20 "ann drops bob" said ann "session ${name[bob]} down"
 is_refused() { said bob "revoked"; }
 crash bob
