@@ -16,11 +16,11 @@ check() {
 status=0
 skip() { printf 'skipped: %s\n' "$*"; status=77; }
 
-# The dashboard uses only metrics that the documentation of `NodeStats` lists.
+# The dashboard uses only metrics that the documentation of `NodeStats` or of `ReplicatedStore` lists.
 metrics_are_documented() {
     local unknown
     unknown=$(comm -23 <(grep -o 'distribute_[a-z_]*' grafana.json | sort -u) \
-        <(grep '^/// | `distribute_' ../src/api/stats.rs | grep -o 'distribute_[a-z_]*' | sort -u))
+        <(grep -h '^/// | `distribute_' ../src/api/stats.rs ../entities/src/store/replicated.rs | grep -o 'distribute_[a-z_]*' | sort -u))
     [ -z "$unknown" ] || { printf 'not documented: %s\n' $unknown; return 1; }
 }
 check "metrics of grafana.json" metrics_are_documented

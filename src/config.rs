@@ -209,7 +209,8 @@ pub struct Config {
     /// A node that is built without the feature `macros` does not serve it.
     pub inspection: bool,
     /// Lets other nodes drain this node and replace its cookie, through the service
-    /// [`Management`](crate::manage::Management), which describes the risk. Default false.
+    /// [`Management`](crate::manage::Management), which describes the risk. A voter of a replicated store then also sends
+    /// backups to the tool. Default false.
     pub management: bool,
 
     /// Dialling, liveness and limits for slow peers.

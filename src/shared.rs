@@ -140,6 +140,8 @@ pub(crate) struct Shared {
     // Logs and statistics.
     pub(crate) event_log: EventLog,
     pub(crate) stalls: Mutex<Vec<Weak<StallReport>>>,
+    /// Has a further reference for each part of another crate that keeps the node from serving.
+    pub(crate) impediments: Arc<()>,
     /// Members that an operation could not dial, and that have had no connection since.
     pub(crate) unreached: Mutex<Vec<path_faults::FailedDial>>,
     pub(crate) counters: CallCounters,

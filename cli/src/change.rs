@@ -14,6 +14,7 @@ use serde_json::json;
 use crate::access::Access;
 use crate::cluster::{Cluster, Unanswered, each};
 use crate::output::{FAILED, Failure, Output, USAGE, explain};
+use crate::store;
 
 #[derive(Subcommand)]
 pub(crate) enum CookieCommand {
@@ -176,8 +177,17 @@ fn unmanaged(error: CallError) -> String {
     }
 }
 
-pub(crate) async fn drain(cluster: &Cluster, node: &str, wait: u32, output: &Output) -> Result<(), Failure> {
+pub(crate) async fn drain(
+    cluster: &Cluster,
+    node: &str,
+    wait: u32,
+    force: bool,
+    output: &Output,
+) -> Result<(), Failure> {
     let node = cluster.find(&[node.to_owned()]).await?.remove(0);
+    if !force {
+        store::check_drain(cluster, &node).await?;
+    }
     let wait = Duration::from_secs(wait.into());
     // Leaderships end before the handlers, within the duration of a lease.
     let limit = wait + STEP_TIMEOUT;

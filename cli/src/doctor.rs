@@ -9,6 +9,7 @@ mod offline;
 mod outsiders;
 mod paths;
 mod queues;
+mod store;
 mod unreachable;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -162,6 +163,9 @@ async fn examine(
     let pairs = pairs.into_iter().flat_map(|(_, findings)| findings);
     findings.extend(pairs.filter(|finding| finding.cause != DIRECT || !selected.is_empty()));
     issues::add(findings, reports.values().map(|report| &report.info), &offline);
+    if selected.is_empty() {
+        store::add(findings, cluster, reports.into_keys().collect()).await;
+    }
     Ok(members.len())
 }
 

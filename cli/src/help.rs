@@ -100,9 +100,34 @@ pub(crate) const DEAD_LETTERS: &str = "\
 The tool prints the id, the key, the age, the attempts and the last error of each dead letter. The
 hosts allow this command with `queues.host(store).manage_dead_letters()`.
 
+With --content, the JSON of each dead letter also has the field `content`, or else `content_error`.
+The tool has only the shape of a message, so it cannot show one that has its own encoding.
+
 Examples:
-  distribute dead-letters shop.orders billing
+  distribute dead-letters shop.orders billing --content
   distribute dead-letters shop.orders billing --retry all";
+
+pub(crate) const STORE_STATUS: &str = "\
+Without a quorum, the table has the view of the voters that respond.
+
+Columns:
+  ROLE    `leader` or `follower` for a voter. A `learner` receives the state, and does not vote yet.
+          A node `outside` has a file that the store does not use. A `failed` node cannot use its
+          file, and a `missing` one does not respond.
+  BEHIND  The entries that another voter has applied, and this one has not. A few are normal.
+  STATE   The size of the data and of its indexes.
+  LOG     The size of the recent writes, with which other voters catch up.
+  FREE    The space into which the file can grow. New data needs 128 MiB on a quorum.
+
+In the JSON, the sizes are in bytes, and an unknown value is `null`.";
+
+pub(crate) const STORE_BACKUP: &str = "\
+A voter copies its state to its own disk, verifies the copy, and sends it. Writes continue meanwhile.
+If a voter fails, the tool tries the next one. FILE appears when it is complete and on the disk, and
+never replaces another file. `SqliteStore` opens it, and the guide explains how to restore it.
+
+Example:
+  distribute store backup \"shop-$(date +%F).db\"";
 
 pub(crate) const FEEDS: &str = "\
 There is a row for each pair of a publisher and a subscribing node.
@@ -201,6 +226,9 @@ pub(crate) const DRAIN: &str = "\
 The process keeps running, so stop it afterwards. The exit status is 1 if handlers still run after
 --wait. For an outbound-only node, the member to which the tool connects needs `Config::management`
 too.
+
+The command refuses a voter without which the replicated store has no quorum, unless it is the only
+one. Drained voters count as absent.
 
 `Config::management` is off by default, because it allows every holder of the cookie to take nodes
 out of service and to replace the cookie.";

@@ -28,6 +28,7 @@ mod relay;
 mod remove;
 mod services;
 mod show;
+mod store;
 mod subscribe;
 mod top;
 
@@ -53,6 +54,7 @@ Examples:
   distribute call Shop.stock 7          calls a method with JSON
   distribute entities                   hosts of entities, their shards and leases
   distribute queues                     backlog and workers of each consumer
+  distribute store status               voters of the replicated store
   distribute feeds                      publishers, subscribers and their lag
   distribute subscribe prices 'eu/*'    values of a feed as they are published
   distribute guests                     connected guests and their expiry
@@ -162,6 +164,9 @@ enum Command {
     },
     /// Like `cancel`, for all keys.
     Purge(queues::ConsumerName),
+    /// Shows and backs up the replicated store.
+    #[command(subcommand)]
+    Store(store::StoreCommand),
     /// Lists the publishers of feeds, with their subscribers and the lag of each.
     #[command(after_long_help = help::FEEDS)]
     Feeds {
@@ -249,6 +254,9 @@ enum Command {
         /// Time for running handlers, in seconds.
         #[arg(long, default_value_t = 30)]
         wait: u32,
+        /// Also drains a voter without which the replicated store has no quorum.
+        #[arg(long)]
+        force: bool,
     },
     /// Removes dead members, so that they no longer count as faults.
     ///
@@ -288,6 +296,7 @@ impl Command {
                 | Self::DeadLetters(_)
                 | Self::Cancel { .. }
                 | Self::Purge(_)
+                | Self::Store(store::StoreCommand::Backup { .. })
                 | Self::Subscribe(_)
                 | Self::Trust { .. }
                 | Self::Drain { .. }
@@ -356,6 +365,7 @@ async fn run(mut access: Access, command: Command, matches: &ArgMatches, output:
                 discard::run(&cluster, &consumer, Some(message_key.into()), output).await
             }
             Command::Purge(consumer) => discard::run(&cluster, &consumer, None, output).await,
+            Command::Store(command) => command.run(&access, &cluster, &mut joined, output).await,
             Command::Feeds { prefix } => feeds::run(&access, &cluster, &mut joined, &prefix, output).await,
             Command::Subscribe(options) => subscribe::run(&access, &cluster, &mut joined, &options, output).await,
             Command::Guests { prefix } => guests::run(&cluster, &prefix, output).await,
@@ -365,7 +375,7 @@ async fn run(mut access: Access, command: Command, matches: &ArgMatches, output:
             }
             Command::Top(options) => top::run(&cluster, &options, output).await,
             Command::Ping { nodes } => show::ping(&cluster, &nodes, output).await,
-            Command::Drain { node, wait } => change::drain(&cluster, &node, wait, output).await,
+            Command::Drain { node, wait, force } => change::drain(&cluster, &node, wait, force, output).await,
             Command::ForceLeave { nodes } => remove::force_leave(&cluster, &nodes, output).await,
             Command::Trust { .. }
             | Command::Doctor { .. }

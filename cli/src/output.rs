@@ -227,6 +227,13 @@ pub(crate) fn uptime(generation: u64) -> Duration {
     SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().saturating_sub(Duration::from_micros(generation))
 }
 
+/// Formats a number of bytes with the unit that suits it.
+pub(crate) fn size(bytes: u64) -> String {
+    let units = [(40, "TiB"), (30, "GiB"), (20, "MiB")];
+    let (shift, unit) = units.into_iter().find(|(shift, _)| bytes >> shift > 0).unwrap_or((10, "KiB"));
+    format!("{:.1} {unit}", bytes as f64 / (1_u64 << shift) as f64)
+}
+
 /// Formats the duration of a call in at most 5 characters.
 pub(crate) fn latency(latency: Duration) -> String {
     match latency.as_secs_f64() {
@@ -281,6 +288,11 @@ mod tests {
     fn numbers_in_names_are_ordered_by_value() {
         let names = ["a-2@10.0.0.9", "a-2@10.0.0.10", "a-10@10.0.0.1", "b@10.0.0.1"];
         assert!(names.is_sorted_by_key(|name| natural(&name.parse().unwrap())));
+    }
+
+    #[test]
+    fn sizes_have_a_suitable_unit() {
+        assert_eq!([0, 1536, 1 << 20, 5 << 30].map(size), ["0.0 KiB", "1.5 KiB", "1.0 MiB", "5.0 GiB"]);
     }
 
     #[test]

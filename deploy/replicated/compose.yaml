@@ -8,9 +8,8 @@ x-node: &node
   build: { context: ../.., dockerfile: deploy/Dockerfile, args: { PACKAGE: replicated-auction } }
   restart: unless-stopped
   stop_grace_period: 20s
-  # The page responds once the node votes.
   healthcheck:
-    test: [CMD, curl, --fail, --silent, "http://127.0.0.1:8080/"]
+    test: [CMD, curl, --fail, --silent, "http://127.0.0.1:8080/readyz"]
     interval: 5s
     timeout: 2s
     start_period: 10m

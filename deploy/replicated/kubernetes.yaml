@@ -49,6 +49,8 @@ spec:
           maxSkew: 1
           minDomains: 3
           whenUnsatisfiable: DoNotSchedule
+          # Otherwise a tainted control plane counts as an empty machine, and a fourth pod would wait for it.
+          nodeTaintsPolicy: Honor
           labelSelector:
             matchLabels:
               app: auction
@@ -91,6 +93,11 @@ spec:
             # With `fsGroup`, the group can read the secret.
             - name: DISTRIBUTE_SHARED_SECRETS
               value: "true"
+            # For `distribute store backup`. Each holder of the cookie can then also drain the nodes.
+            - name: DISTRIBUTE_MANAGEMENT
+              value: "true"
+            - name: DISTRIBUTE_LISTEN_FOR_TUNNELS
+              value: 127.0.0.1:4370
             - name: HTTP_ADDRESS
               value: 0.0.0.0:8080
           resources:
@@ -102,15 +109,12 @@ spec:
               protocol: UDP
             - name: http
               containerPort: 8080
-          # The page responds once the pod votes, so an update stops the next voter only then. There is no liveness probe,
+          # `Node::is_serving` lets an update or an eviction stop a voter only while the others work. There is no liveness probe,
           # because a restart would only interrupt the wait for a quorum or for a copy of the state.
           readinessProbe:
             httpGet:
-              path: /
+              path: /readyz
               port: http
-              httpHeaders:
-                - name: Host
-                  value: localhost
             periodSeconds: 2
           securityContext:
             allowPrivilegeEscalation: false

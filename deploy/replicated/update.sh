@@ -14,7 +14,7 @@ ask() { get "$1" "$2" --header "Host: localhost" "${@:3}"; }
 # Waits for the readiness probe.
 wait_for() {
     local pod
-    for pod; do within 60 "$pod is ready" ask "$pod" /; done
+    for pod; do within 60 "$pod is ready" get "$pod" /readyz; done
 }
 
 # check WHAT: checks that all auctions are there, and opens one more.

@@ -156,6 +156,16 @@ pub(crate) enum Output {
     WasEvicted,
 }
 
+/// A version of a host row that this node has read before this host has started.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(crate) struct Sighting {
+    pub(crate) version: u64,
+    /// End of that read.
+    pub(crate) time: Time,
+}
+
+pub(crate) type Sightings = BTreeMap<HostId, Sighting>;
+
 /// A host row with the observations of this host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Observed {
@@ -219,6 +229,7 @@ pub(crate) struct Ownership {
     pending: Option<(Request, Time)>,
 
     hosts: BTreeMap<HostId, Observed>,
+    sightings: Sightings,
     shards: Vec<Option<Versioned<ShardRow>>>,
     epochs: u64,
     /// Shards whose row names this host, with their epochs.
@@ -260,6 +271,7 @@ impl Ownership {
             lease_end: now,
             pending: None,
             hosts: BTreeMap::new(),
+            sightings: Sightings::new(),
             shards: vec![None; params.shards.into()],
             epochs: 0,
             held: BTreeMap::new(),
@@ -278,6 +290,11 @@ impl Ownership {
             balance_at: now,
             outputs: VecDeque::new(),
         }
+    }
+
+    /// Counts the leases of these rows from an earlier read, as long as they keep their versions.
+    pub(crate) fn with_sightings(self, sightings: Sightings) -> Self {
+        Self { sightings, ..self }
     }
 
     /// Returns the time until which open shards may be served. Apply all outputs before this value.
@@ -470,8 +487,17 @@ impl Ownership {
     fn expiries(&self) -> impl Iterator<Item = (&ListedHost, Time)> {
         self.hosts.values().filter(|host| host.listed.id != self.id).map(|host| {
             let lease = host.listed.row.lease_duration;
-            (&host.listed, host.changed_at.max(self.watching_since) + lease + self.drift(lease))
+            let limit = lease + self.drift(lease);
+            // The short wait lets the hosts that start together become active, so that they get equal shares.
+            let patience = if self.sighted_at(&host.listed).is_some() { self.params.renew_interval / 2 } else { limit };
+            (&host.listed, (host.changed_at + limit).max(self.watching_since + patience))
         })
+    }
+
+    /// A member gets the usual time, because it may only have shared an outage of the store.
+    fn sighted_at(&self, host: &ListedHost) -> Option<Time> {
+        let sighting = self.sightings.get(&host.id)?;
+        (sighting.version == host.version && !host.is_member).then_some(sighting.time)
     }
 
     fn eviction(&self, now: Time) -> Option<Request> {
@@ -563,7 +589,8 @@ impl Ownership {
 
     fn on_rows(&mut self, hosts: Vec<ListedHost>, shards: Option<Vec<Option<Versioned<ShardRow>>>>, now: Time) {
         let earlier = std::mem::take(&mut self.hosts);
-        self.hosts = hosts.into_iter().map(|host| (host.id, observe(earlier.get(&host.id), host, now))).collect();
+        let observed = |host: ListedHost| (host.id, observe(earlier.get(&host.id), self.sighted_at(&host), host, now));
+        self.hosts = hosts.into_iter().map(observed).collect();
         self.hint_at = now + self.params.hint_interval;
         self.needs_plan = true;
         if self.own_row().is_none() {
@@ -675,11 +702,11 @@ impl Ownership {
     }
 }
 
-fn observe(earlier: Option<&Observed>, listed: ListedHost, now: Time) -> Observed {
+fn observe(earlier: Option<&Observed>, sighted_at: Option<Time>, listed: ListedHost, now: Time) -> Observed {
     let (changed_at, unseen_renewals) = match earlier {
         Some(earlier) if earlier.listed.version == listed.version => (earlier.changed_at, earlier.unseen_renewals),
         Some(earlier) if !earlier.listed.is_member => (now, RENEWALS_UNTIL_CUT.min(earlier.unseen_renewals + 1)),
-        _ => (now, 0),
+        _ => (sighted_at.unwrap_or(now), 0),
     };
     Observed {
         listed,

@@ -13,6 +13,7 @@ mod closing;
 mod departure;
 mod driver;
 pub(crate) mod inspection;
+mod later_kinds;
 mod other_stores;
 mod owned;
 mod owned_key;

@@ -35,6 +35,8 @@
 //! removes such rows in the background, after their [shard](crate::Hosting#ownership) has moved. A shard with many
 //! deletions moves for this purpose, at a time when none of its entities is busy.
 
+#[cfg(any(feature = "sqlite", feature = "_voters"))]
+pub(crate) mod backup_file;
 mod checked;
 mod checkpoint;
 pub mod conformance;
@@ -53,6 +55,8 @@ mod scans;
 mod sqlite;
 mod transfer;
 mod users;
+#[cfg(feature = "_voters")]
+pub(crate) mod voters;
 
 use std::any::type_name;
 use std::future::ready;

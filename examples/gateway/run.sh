@@ -91,7 +91,8 @@ say "The collector has received the spans of a request and its handler, in the t
 
 metrics=$(get a /metrics)
 grep -q '^distribute_sessions{node="shop@127.0.1.1:4370"} 2$' <<<"$metrics" || fail "a should count two sessions"
-for metric in $(grep -o 'distribute_[a-z_]*' deploy/grafana.json); do
+# The gateway has no replicated store, whose tests check the other metrics.
+for metric in $(grep -o 'distribute_[a-z_]*' deploy/grafana.json | grep -v '^distribute_store_'); do
     grep -q "^$metric{" <<<"$metrics" || fail "the dashboard uses $metric, which a does not export"
 done
 say "a exports the metrics of the dashboard."

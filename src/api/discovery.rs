@@ -164,7 +164,7 @@ impl fmt::Display for Seed {
 ///
 /// # Kubernetes
 /// Use the name of a headless service. By default its DNS name lists only pods that are ready. If
-/// [`Node::is_ready`](crate::Node::is_ready) is the readiness probe, pods that start together never find each other,
+/// [`Node::is_serving`](crate::Node::is_serving) is the readiness probe, pods that start together never find each other,
 /// and none becomes ready. So the service needs `publishNotReadyAddresses`:
 ///
 /// ```yaml

@@ -84,8 +84,8 @@ use crate::wire::directory::Text;
 /// keys of entities, and errors.
 ///
 /// It never shows secrets or the bodies of messages in mailboxes. Other data is visible only if you enable it: the
-/// state of entities with `show_state`, the keys and values of a feed with `show_values`, and the dead letters of a
-/// queue with `manage_dead_letters`.
+/// state of entities with `show_state`, the keys and values of a feed with `show_values`, the dead letters of a
+/// queue with `manage_dead_letters`, and their content with `show_dead_letters`.
 ///
 /// A member [forwards](Self::forward) queries to other members on request, because a tool cannot dial outbound-only
 /// nodes. An allow list therefore excludes a tool only if all members have that list.
@@ -132,7 +132,7 @@ pub trait Inspection {
     /// is how a hidden node inspects an outbound-only member, which it cannot dial.
     ///
     /// `method` is the name of a method such as [`InspectionClient::SESSIONS`], or of the statistics of guests, entities,
-    /// feeds or queues. `forward` itself, all other methods, and nodes that are no members are rejected.
+    /// feeds, queues or voters. `forward` itself, all other methods, and nodes that are no members are rejected.
     async fn forward(&self, member: NodeName, method: String, request: Envelope) -> Result<Envelope, String>;
 }
 
@@ -420,7 +420,7 @@ fn request_for_statistics(method: &str, request: &Envelope) -> Result<EncodedVal
         request.decode::<Q>().and_then(|request| Coder::of().encode(request)).map_err(|error| error.to_string())
     }
     match method {
-        "distribute.inspection.gates" | "distribute.queues.stats" => convert::<()>(request),
+        "distribute.inspection.gates" | "distribute.queues.stats" | "distribute.store.status" => convert::<()>(request),
         "distribute.inspection.guests" => convert::<PageRequest>(request),
         "distribute.feeds.stats" => convert::<String>(request),
         _ if method.starts_with("distribute.entities/") && method.ends_with("/stats") => convert::<()>(request),

@@ -179,6 +179,7 @@ pub(crate) fn start(start: NodeParts) -> Arc<Shared> {
         commands,
         lifecycle: Arc::default(),
         stalls: Mutex::default(),
+        impediments: Arc::default(),
         unreached: Mutex::default(),
         supervisors: Supervisors::default(),
         choices,

@@ -182,7 +182,8 @@ run() {
 # The tests of the replicated store, which has a build of its own.
 run_voters() {
     is_since 0.1.5 || return 0
-    COMPAT_RELEASE=$version RELEASED_PROGRAMS=$work/bin cargo replicated --test voters -- --ignored "$@"
+    PROGRAMS=${PROGRAMS:-$(.ci/build)}
+    PROGRAMS=$PROGRAMS COMPAT_RELEASE=$version RELEASED_PROGRAMS=$work/bin cargo replicated --test voters -- --ignored "$@"
 }
 
 save_files() {

@@ -10,6 +10,7 @@ use kit::{ip, millis, secs, until};
 use tokio::time::sleep;
 
 use crate::load::Load;
+use crate::signals::download;
 use crate::site::{CLIENT, Site, VOTERS, claim_shards, save};
 
 const JOBS: Queue<Bytes> = Queue::new("test.jobs");
@@ -59,6 +60,10 @@ async fn leases_continue_while_other_files_fill_all_disks() {
     let fillers = VOTERS.map(|host| fill(&site, host));
     sleep(secs(1)).await;
     assert!(matches!(save(&store, "a", 1, 1 << 20).await, Err(StoreError::Full(_))));
+    let faults = site.overview().await.faults();
+    assert_eq!(faults.iter().filter(|(_, text)| text.contains("is full")).count(), 3, "{faults:?}");
+    let refusal = download(&site, 1).await.unwrap_err();
+    assert!(matches!(refusal, StoreError::Full(_)), "{refusal}");
     let load = Load::start(store.clone());
     sleep(secs(120)).await;
     assert_eq!(load.finish().await.errors, 0);

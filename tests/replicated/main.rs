@@ -18,6 +18,7 @@ mod operations;
 #[cfg(feature = "search")]
 mod random;
 mod released;
+mod signals;
 mod site;
 mod slow_paths;
 mod snapshots;

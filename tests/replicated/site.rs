@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use distribute::membership::HealthIssue;
 use distribute::sim::Conditions;
 use distribute::{Bytes, Message, Method, Node, NodeName};
+use distribute_entities::__private::{Overview, STATUS};
 use distribute_entities::store::{Change, Store, Write};
 use distribute_entities::{ReplicatedStore, StoreError};
 use futures_util::future::join_all;
@@ -127,7 +128,13 @@ impl Site {
     }
 
     pub(crate) async fn start_node(&self, host: u8) -> Node {
-        self.world.builder("n", host).join(self.seed.name()).start().await.unwrap()
+        self.world
+            .builder("n", host)
+            .configure(|config| config.management = true)
+            .join(self.seed.name())
+            .start()
+            .await
+            .unwrap()
     }
 
     /// Starts a node, and does not wait for its store.
@@ -241,10 +248,10 @@ impl Site {
 
     /// Returns the newest term that has a leader, and the host of that leader.
     pub(crate) async fn leader(&self) -> (u64, u8) {
-        const STATUS: Method<(), Status> = Method::new("distribute.store.status");
+        const LEADER: Method<(), Status> = Method::new("distribute.store.status");
         let mut leaders = Vec::new();
         for process in self.processes.values() {
-            let status = process.node.call(process.node.name(), STATUS, ()).await;
+            let status = process.node.call(process.node.name(), LEADER, ()).await;
             leaders.extend(status.ok().and_then(|status| status.voter?.leader));
         }
         let leader = leaders.into_iter().max_by_key(|leader| leader.term).expect("no leader");
@@ -253,6 +260,20 @@ impl Site {
 
     pub(crate) async fn follower(&self) -> u8 {
         self.leader().await.1 % 3 + 1
+    }
+
+    /// Asks the running nodes as the tool does.
+    pub(crate) async fn overview(&self) -> Overview {
+        let mut overview = Overview::default();
+        let mut unasked = names(&Vec::from_iter(self.processes.keys().copied().filter(|host| *host != CLIENT)));
+        while !unasked.is_empty() {
+            for name in unasked {
+                let status = self.seed.call(&name, STATUS, ()).await;
+                overview.add(name, status.map_err(Into::into));
+            }
+            unasked = Vec::from_iter(overview.unasked());
+        }
+        overview
     }
 
     pub(crate) fn stalls(&self, host: u8) -> Vec<String> {

@@ -7,7 +7,7 @@ use distribute::inspect::{IssueKind, NodeInfo};
 
 use super::finding::Finding;
 use super::finding::Severity::{Problem, Warning};
-use super::paths;
+use super::{paths, store};
 use crate::output::some_of;
 
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -78,10 +78,7 @@ fn add_issue(findings: &mut BTreeSet<Finding>, issue: &Issue<'_>, members: &[&st
         IssueKind::Relayed | IssueKind::NoPath if add_to_pairs(findings, issue, members) => return,
         IssueKind::CannotSend => paths::cannot_send(subject, &issue.text.replacen("this host", "its host", 1)),
         IssueKind::WrongSource => paths::wrong_source(subject, issue.text),
-        IssueKind::Outage => {
-            let advice = "The guide's chapter on the replicated store has the steps for each task.";
-            Finding::new(Problem, "store-outage", subject, issue.text, advice)
-        }
+        IssueKind::Outage => Finding::new(Problem, "store-outage", subject, issue.text, store::ADVICE),
         _ => {
             let advice = "The documentation of `membership::HealthIssue` explains the causes.";
             Finding::new(Warning, "reported", subject, issue.text, advice)

@@ -1,7 +1,11 @@
 //! `distribute queues`, `dead-letters`, `cancel` and `purge`.
 
-use distribute::Node;
+use std::collections::BTreeMap;
+
+use distribute::{Bytes, Message, Node};
 use distribute_entities::{MemoryStore, Queue, Queues};
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
 
 use crate::Cluster;
 
@@ -58,6 +62,8 @@ async fn dead_letters_are_listed_retried_and_deleted() {
     let (status, out, _) = run("");
     assert!(status == 0 && out.matches("attempts 1: card\u{fffd}[2J declined\n").count() == 4, "{out}");
     assert_eq!(run("--json").1.matches(r#""cause":"error""#).count(), 4);
+    let (status, _, error) = run("--content");
+    assert!(status == 1 && error.contains("show_dead_letters"), "{error}");
     let ids: Vec<_> = out.lines().map(|line| &line[..32]).collect();
     let steps = [
         ("delete", ids[0], 0, 0, 3),
@@ -91,4 +97,71 @@ async fn messages_are_cancelled_and_purged() {
     assert_eq!(cluster.run("--json purge shop.orders billing").1.trim(), r#"{"discarded":4}"#);
     let stats = queues.stats(ORDERS).await.unwrap();
     assert_eq!((stats.delayed, stats.consumers["billing"].backlog), (0, 0));
+}
+
+#[derive(Serialize, Deserialize, Message)]
+#[message(tag = "shop.order")]
+struct Order {
+    note: Option<String>,
+    lines: BTreeMap<String, (i64, f64)>,
+    payments: Vec<Payment>,
+}
+
+#[derive(Serialize, Deserialize)]
+enum Payment {
+    Cash,
+    Card { number: u64 },
+}
+
+/// Returns the content of a dead letter in the JSON of the tool, and its line of text.
+async fn content_of<T: Message>(
+    cluster: &Cluster,
+    queues: &Queues,
+    queue: &'static str,
+    message: T,
+) -> (Value, String) {
+    queues.send(Queue::new(queue), "key", &message).await.unwrap();
+    let worker =
+        tokio::spawn(queues.consumer(Queue::<T>::new(queue), "billing").attempts(1).run(async |_| Err("declined")));
+    cluster.until(&format!("queues {queue}"), |rows| {
+        rows.len() == 1 && rows[0]["consumers"]["billing"]["dead_letters"] == 1
+    });
+    worker.abort();
+    let run = |options: &str| cluster.run(&format!("dead-letters {queue} billing {options}")).1;
+    assert!(!run("--json").contains("content"));
+    let letter: Value = serde_json::from_str(&run("--content --json")).unwrap();
+    assert_eq!(letter.get("content_error"), None);
+    (letter["content"].clone(), run("--content").lines().nth(1).unwrap().to_owned())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn content_of_dead_letters_is_shown_on_request() {
+    let mut cluster = Cluster::new();
+    cluster.add("a@127.0.0.1:0", "");
+    let node = cluster.join(Node::builder("b@127.0.0.1:0")).await;
+    let queues = Queues::new(&node);
+    queues.host(MemoryStore::new()).show_dead_letters().await.unwrap();
+    let order = Order {
+        note: Some("\u{1b}[2J".to_owned()),
+        lines: [("tea".to_owned(), (-2, 1.5))].into(),
+        payments: vec![Payment::Cash, Payment::Card { number: u64::MAX }],
+    };
+    let expected = serde_json::to_value(&order).unwrap();
+    let (content, text) = content_of(&cluster, &queues, "orders", order).await;
+    assert_eq!((&content, text), (&expected, format!("  {expected}")));
+    assert_eq!(content_of(&cluster, &queues, "numbers", u128::MAX).await.1, format!("  {}", u128::MAX));
+    assert_eq!(content_of(&cluster, &queues, "files", Bytes::from_static(b"ab")).await.0, json!([97, 98]));
+    assert_eq!(content_of(&cluster, &queues, "texts", "tea".to_owned()).await.0, "tea");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn store_commands_say_that_a_cluster_has_no_store() {
+    let mut cluster = Cluster::new();
+    cluster.add("a@127.0.0.1:0", "");
+    let directory = tempfile::tempdir().unwrap();
+    for command in ["store status".to_owned(), format!("store backup {}/backup.db", directory.path().display())] {
+        let (status, _, error) = cluster.run(&command);
+        assert!(status == 1 && error.contains("has opened the file of a replicated store"), "{error}");
+    }
+    assert_eq!(directory.path().read_dir().unwrap().count(), 0);
 }

@@ -73,7 +73,8 @@ impl Settings {
 /// The host takes the shards that have no owner at once. It gets its share of the others when a host leaves, or after the
 /// [`balance_delay`](Self::balance_delay). Durations above one year count as one year.
 ///
-/// If an owner has crashed, the future waits for the end of its lease, so that the first call succeeds. While hosts of
+/// If an owner has crashed, the future waits for the end of its lease, so that the first call succeeds. The leases
+/// of the other kinds on that store end meanwhile, so a program with several kinds waits about once. While hosts of
 /// another cluster own the shards, the node is a host without shards, and logs an error.
 ///
 /// # Ownership

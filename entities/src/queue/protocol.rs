@@ -7,6 +7,7 @@ pub(super) mod work;
 use std::ops::Range;
 use std::time::Duration;
 
+use distribute::message::Envelope;
 use distribute::{Message, Method};
 use serde::{Deserialize, Serialize};
 
@@ -27,6 +28,10 @@ pub const QUEUE_STATS: Method<(), Vec<SectionStats>> = Method::new("distribute.q
 /// Only hosts with `manage_dead_letters` serve it.
 pub const DEAD_LETTERS: Method<LetterRequest, Result<LetterPage, String>> =
     Method::new("distribute-queues.dead-letters");
+
+/// Returns the message of the first dead letter within the positions. Only hosts with `show_dead_letters` serve it.
+pub const LETTER_CONTENT: Method<LetterRequest, Result<Option<Envelope>, String>> =
+    Method::new("distribute-queues.dead-letter-content");
 
 /// Runs one step of a cancel or a purge. Only hosts with `manage_dead_letters` serve it.
 pub const DISCARD: Method<DiscardRequest, Result<Discarded, String>> = Method::new("distribute-queues.discard");

@@ -14,6 +14,7 @@ use tokio::time::sleep;
 
 use super::closing::Closing;
 use super::departure::Departure;
+use super::later_kinds::LaterKinds;
 use super::other_stores::watch_stores;
 use super::rows::{Nodes, Rows};
 use super::{ShardUser, Shards, tombstones};
@@ -82,10 +83,11 @@ impl Driver {
             max_moves: settings.max_moves,
         };
         let id = new_host_id(&node.id());
+        let sightings = LaterKinds::of(node).take_sightings(shards.kind.name);
         let driver = Self {
             shards: shards.clone(),
             user: user.clone(),
-            machine: Ownership::new(params, id, now),
+            machine: Ownership::new(params, id, now).with_sightings(sightings),
             nodes: Nodes::new(),
             mailbox: node.mailbox(),
             start_deadline: started.is_some().then(|| now + 2 * lease),
@@ -220,13 +222,14 @@ impl Driver {
         if self.started.is_some() && self.machine.has_joined() {
             let node = self.shards.node.upgrade();
             let kind = self.shards.kind.name;
-            match node.map(|node| node.groups().join(protocol::group(kind), &self.mailbox)) {
+            match node.as_ref().map(|node| node.groups().join(protocol::group(kind), &self.mailbox)) {
                 Some(Err(error)) => self.fail_start(HostError::Node(error)),
                 _ => {
                     tracing::info!(target: TARGET, kind, "hosting");
                     self.start_deadline = None;
-                    if self.machine.has_silent_owner() {
+                    if let Some(node) = node.filter(|_| self.machine.has_silent_owner()) {
                         tracing::info!(target: TARGET, kind, "waiting for the lease of an earlier host");
+                        tokio::spawn(LaterKinds::of(&node).look_ahead(self.shards.clone()));
                     }
                     return true;
                 }

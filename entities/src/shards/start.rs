@@ -13,6 +13,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::driver::Driver;
 use super::inspection::KeysRequest;
+use super::later_kinds::LaterKinds;
 use super::other_stores::check_store;
 use super::{Phases, ShardUser, Shards};
 use crate::error::{HostError, StoreError};
@@ -143,6 +144,7 @@ impl Startup {
         let (started, result) = oneshot::channel();
         Driver::spawn(&shards, &node, user.clone(), Some(started));
         result.await.map_err(|_| SHUTDOWN)??;
+        LaterKinds::of(&node).on_start(&shards).await;
         served.has_started = true;
         Ok(user)
     }

@@ -9,6 +9,7 @@
 //! | its network | `contacts` has the responses of the members, and `transfers` the snapshots that it sends |
 //! | large values | `arrivals` has those that it has received in part, and `installation` completes a snapshot |
 //! | a node with a file | `server` has its methods, and `driver` its task, which follows the `rules` |
+//! | the tool | `super::voters` has the statuses, and `download` sends a backup |
 //! | the health | `findings` has its texts; `witness` notices an old disk image, and `rivals` a second store |
 //! | a handle | `client` calls the leader that `survey` has found |
 
@@ -19,12 +20,15 @@ mod client;
 mod connections;
 mod contacts;
 mod disk;
+mod download;
 mod driver;
 mod file;
 mod findings;
 mod format;
 mod installation;
 mod log;
+#[cfg(feature = "metrics")]
+mod metrics;
 mod network;
 mod operation;
 mod protocol;
@@ -59,10 +63,10 @@ use tokio::task::spawn_blocking;
 pub use self::backup::BackupInfo;
 use self::client::{Client, unexpected};
 use self::operation::{Action, MAX_WRITE_SIZE, Output, Query};
-use self::rules::List;
 use self::start::Arguments;
 use super::sqlite::opening::absolute;
 use super::sqlite::stopped;
+use super::voters::status::List;
 use super::{
     Change, CheckedWrite, KeyScan, Record, RecordRemoval, RecordScan, RecordWrite, Row, SaveOutcome, Store, TimedState,
     TimerScan, Write, impl_store,
@@ -94,6 +98,7 @@ use crate::key::Key;
 ///
 /// A node votes until it drains, even if it drops the store. Its [`Node::health`] names each wait, and each voter that
 /// is missing, behind or full, usually after a few seconds. A node without a file reports only why it reaches no leader.
+/// [`Node::is_serving`] is the readiness check. A voter notices the loss of its quorum within 6 s.
 ///
 /// # The list
 /// A cluster has one such store, and the health reports a second one. Its *list* has the names of 1, 3 or 5 nodes.
@@ -121,6 +126,18 @@ use crate::key::Key;
 /// A voter notes its commits in `shop.db-receipt`, and does not start with a file that has fewer, for example after damage to
 /// `shop.db-wal`. A power cut can lose the last seconds of that note. If all files return from an old image, the voter starts,
 /// and the health of all voters names it until its disk is replaced.
+///
+/// # Metrics
+/// With the feature `metrics`, each node with a file publishes these gauges, with the label `node`. They are 0 while it has none
+/// that works.
+///
+/// | metric | meaning |
+/// |---|---|
+/// | `distribute_store_voter` | 1 if the node votes |
+/// | `distribute_store_leader` | 1 if the node leads a quorum |
+/// | `distribute_store_behind_entries` | entries that another voter has applied, and this one has not |
+/// | `distribute_store_state_bytes`, `distribute_store_log_bytes` | sizes of the state and of the log in the file |
+/// | `distribute_store_free_bytes` | space into which the file can grow |
 ///
 /// # Limits
 /// - A disk needs three times the size of the state, for the transfer of a copy. With its second indexes, the state takes up to
@@ -183,9 +200,10 @@ impl ReplicatedStore {
     /// Copies the file of a running or stopped voter to a new file for [`SqliteStore`](super::SqliteStore). The copy gets its
     /// name when it is complete and on the disk. The volume of the voter may be read-only.
     ///
-    /// It has each write in the log of that voter, including unconfirmed ones. A voter that is behind lacks confirmed writes.
-    /// So can one that no longer starts because its file has lost commits, for which this function only logs a warning.
-    /// Of the backups of a stopped quorum, the newest one has them all.
+    /// It has each write in the log of that voter, including unconfirmed ones. **It succeeds with old data if the voter is behind,
+    /// or was removed from the store.** So use `distribute store backup` for regular backups, and this function when there is no
+    /// quorum. For a file that has lost commits, it only logs a warning. Of the backups of a stopped quorum, the newest one has all
+    /// confirmed writes.
     ///
     /// To restore it, stop all nodes, delete the files of all present and former voters, and put the copy in the place of one
     /// voter's file. The restore verifies a digest, as [`SqliteStore::backup`](super::SqliteStore::backup) describes.

@@ -11,6 +11,7 @@ mod cluster;
 mod format;
 mod full_disk;
 mod history;
+mod later_kinds;
 mod lifecycle;
 mod log;
 mod ordinary_events;

@@ -23,8 +23,10 @@ use std::path::PathBuf;
 use std::process::{ExitCode, Stdio};
 
 use axum::BoxError;
-use distribute::NodeName;
+use axum::http::StatusCode;
+use axum::routing::{MethodRouter, get};
 use distribute::node::stop_signal;
+use distribute::{Node, NodeName};
 use distribute_entities::{Entities, ReplicatedStore};
 use futures_util::FutureExt;
 use tokio::net::TcpListener;
@@ -107,7 +109,7 @@ async fn serve(site: &Site) -> Result<(), BoxError> {
     }
     tokio::select! {
         store = start => {
-            let router = http::router(&node, store?);
+            let router = http::router(&node, store?).route("/readyz", readiness(node.clone()));
             println!("{name} serves http://{} in process {}", listener.local_addr()?, std::process::id());
             distribute_http::serve(listener, router, stop).await;
         }
@@ -115,6 +117,10 @@ async fn serve(site: &Site) -> Result<(), BoxError> {
     }
     node.shutdown().await; // hands over the auctions and the leadership of the store
     Ok(node.stopped().await?)
+}
+
+fn readiness(node: Node) -> MethodRouter {
+    get(async move || if node.is_serving() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE })
 }
 
 fn directory(path: PathBuf) -> Result<PathBuf, String> {

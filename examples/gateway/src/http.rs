@@ -31,9 +31,9 @@ pub(crate) fn router(node: Node, election: Option<Election>, metrics: Prometheus
     let api = Router::new().route("/prices/{item}", get(price)).route_layer(from_fn(with_trace)).with_state(prices);
     let api = api.route("/leader", get(leader).with_state(election));
 
-    // The process is alive if it responds. It is ready once the node knows the names and groups of the cluster.
+    // The process is alive if it responds. It is ready from the time that the node knows its cluster until it drains.
     let ready = node.clone();
-    let is_ready = async move || if ready.is_ready() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
+    let is_ready = async move || if ready.is_serving() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
     let scrape = async move || {
         node.stats().record(); // otherwise the values are up to 5 seconds old
         metrics.render()

@@ -31,7 +31,7 @@ const DNS_NAME: ParseError = ParseError::expected("a DNS name without a port");
 /// The queries use the network of the operating system, even for a node on an in-memory network.
 ///
 /// If the platform lists only healthy instances, its health check must not wait for
-/// [`Node::is_ready`](crate::Node::is_ready). Otherwise the first nodes never find each other.
+/// [`Node::is_serving`](crate::Node::is_serving). Otherwise the first nodes never find each other.
 ///
 /// ```
 /// use distribute::Node;

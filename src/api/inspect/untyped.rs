@@ -17,8 +17,8 @@ use crate::api::node::handle::Node;
 use crate::api::rpc::server::service::Client;
 use crate::api::rpc::{Call, Method, StreamingCall};
 use crate::codec::shape::form::{Field, Form};
-use crate::codec::shape::{self, Shape};
-use crate::codec::{self, Encoded, Format, NAMED, RAW, ReadBack, WantsNames};
+use crate::codec::shape::{self, Plan, Shape};
+use crate::codec::{self, BINCODE, Encoded, Format, NAMED, RAW, ReadBack, WantsNames};
 use crate::error::{CodecError, ParseError};
 use crate::id::NodeName;
 use crate::session::calls::items::CallKind;
@@ -141,7 +141,26 @@ pub fn write_named(encode: impl FnOnce() -> Result<Envelope, CodecError>) -> Res
 }
 
 pub fn read_named<V: Sendable>(body: &[u8]) -> Result<V, CodecError> {
+    read_with(None, Format::Named, body)
+}
+
+/// Reads an envelope of any type in the layout of its JSON. Fails for bincode whose shape is missing or has a hole.
+pub fn read_untyped<V: Sendable>(envelope: &Envelope) -> Result<V, CodecError> {
+    let Schema { codec, shape, .. } = envelope.schema();
+    match (*codec, shape) {
+        (RAW, _) => convert(envelope.body().clone()),
+        (NAMED, _) => read_named(envelope.body()),
+        (BINCODE, Some(shape)) => {
+            let plan = Plan::describing(Shape::decode(shape.bytes())?);
+            read_with(Some(&plan), Format::Compact, envelope.body())
+        }
+        (BINCODE, None) => Err(CodecError::malformed("it has no shape, so only its own type can read it")),
+        (other, _) => Err(CodecError::UnknownCodec(other)),
+    }
+}
+
+fn read_with<V: Sendable>(plan: Option<&Plan>, format: Format, body: &[u8]) -> Result<V, CodecError> {
     let mut value = None;
-    shape::read(None, Format::Named, body, &mut |cold| cold.read().map(|read| value = Some(read)))?;
+    shape::read(plan, format, body, &mut |cold| cold.read().map(|read| value = Some(read)))?;
     Ok(value.expect("the decoder has succeeded"))
 }

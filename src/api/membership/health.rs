@@ -118,7 +118,8 @@ pub enum HealthIssue {
         /// The cause.
         reason: String,
     },
-    /// A part of this node cannot work and keeps trying, such as a host of entities that waits for its store.
+    /// A part of this node cannot work and keeps trying, such as a host of entities that waits for its store. A replicated
+    /// store also reports the faults of its voters in this way.
     #[non_exhaustive]
     Stalled {
         /// The part.
@@ -172,7 +173,8 @@ impl fmt::Display for HealthIssue {
             Self::NoGate { error: None } => f.write_str("not connected to a gate"),
             Self::NoGate { error: Some(error) } => write!(f, "not connected to a gate: {}", error.with_cause()),
             Self::Revocations { reason } => write!(f, "no current list of revocations: {reason}"),
-            Self::Stalled { subject, reason, .. } => write!(f, "{subject} is waiting: {reason}"),
+            Self::Stalled { subject, reason, is_outage: true } => write!(f, "{subject} is waiting: {reason}"),
+            Self::Stalled { subject, reason, is_outage: false } => write!(f, "{subject}: {reason}"),
             Self::Relayed { peer, error } => {
                 write!(f, "{} is reachable only through a relay: {}", peer.name(), error.with_cause())
             }

@@ -89,7 +89,7 @@ impl Envelope {
     }
 
     #[cfg(feature = "macros")]
-    pub(super) fn schema(&self) -> &Schema {
+    pub(crate) fn schema(&self) -> &Schema {
         &self.schema
     }
 

@@ -129,6 +129,20 @@ pub fn report_stall_or_outage(node: &Node, subject: &str, reason: &str, is_outag
     Stall::new(node.shared(), subject, reason, is_outage)
 }
 
+/// Keeps [`Node::is_serving`] false until it is dropped.
+#[doc(hidden)]
+#[derive(Debug)]
+pub struct Impediment {
+    _count: Arc<()>,
+}
+
+impl Impediment {
+    /// Adds one to a node.
+    pub fn new(node: &Node) -> Self {
+        Self { _count: node.shared().impediments.clone() }
+    }
+}
+
 /// Adds a warning of another crate to the events that inspection shows.
 #[doc(hidden)]
 pub fn remember_warning(node: &Node, message: &str, subject: &str, detail: &str) {

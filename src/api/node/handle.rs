@@ -15,6 +15,7 @@ use crate::api::outline::outline;
 use crate::error::RegistryError;
 use crate::id::{NodeId, NodeName};
 use crate::shared::Shared;
+use crate::shared::lifecycle::Phase;
 use crate::util::clock::now;
 use crate::util::tasks::spawn_boxed;
 
@@ -23,7 +24,7 @@ use crate::util::tasks::spawn_boxed;
 /// | to | use |
 /// |---|---|
 /// | configure a node | [`member`](Self::member), [`builder`](Self::builder), [`from_env`](Self::from_env), [`from_file`](Self::from_file), [`from_settings`](Self::from_settings) |
-/// | wait for its cluster | [`ready`](Self::ready), [`is_ready`](Self::is_ready), [`join_report`](Self::join_report) |
+/// | wait for its cluster | [`ready`](Self::ready), [`is_ready`](Self::is_ready), [`is_serving`](Self::is_serving), [`join_report`](Self::join_report) |
 /// | stop it | [`run_until_signal`](Self::run_until_signal), [`shutdown`](Self::shutdown), [`stopped`](Self::stopped), [`drain`](Self::drain), [`before_drain`](Self::before_drain) |
 /// | serve a trait or a method | [`serve`](Self::serve), [`handle`](Self::handle), [`handle_inline`](Self::handle_inline) |
 /// | serve streams | [`handle_stream`](Self::handle_stream), [`handle_client_stream`](Self::handle_client_stream), [`handle_bidi_stream`](Self::handle_bidi_stream) |
@@ -152,10 +153,24 @@ impl Node {
 
     /// Returns whether this node is ready: see [`ready`](Self::ready).
     ///
-    /// If this is used as a readiness probe in Kubernetes, the headless service needs `publishNotReadyAddresses`: see
-    /// [`Dns`](crate::discovery::Dns).
+    /// For the readiness check of a platform, use [`is_serving`](Self::is_serving).
     pub fn is_ready(&self) -> bool {
         self.guard.shared.is_ready()
+    }
+
+    /// Returns whether a platform should count this node as working. Use it for readiness checks, so that an update stops the
+    /// next node only when this one can take over.
+    ///
+    /// It is true if the node is [ready](Self::ready), and has begun neither a [drain](Self::drain) nor a shutdown. With the
+    /// replicated store of `distribute-entities`, it is also false from the start of `open` until that succeeds, and while the
+    /// voter of this node has failed or has no quorum. The node knows of no store before `open`, so **do not respond to checks
+    /// earlier**.
+    ///
+    /// In Kubernetes, the headless service needs `publishNotReadyAddresses`: see [`Dns`](crate::discovery::Dns).
+    pub fn is_serving(&self) -> bool {
+        let shared = &self.guard.shared;
+        let has_impediment = Arc::strong_count(&shared.impediments) > 1;
+        shared.is_ready() && !shared.lifecycle.has_reached(Phase::Prepare) && !has_impediment
     }
 
     /// Shuts the node down gracefully: it finishes its running work, hands over to the nodes that stay, and leaves the

@@ -88,7 +88,7 @@ fn hint(obstacle: &Obstacle, report: &JoinReport) -> String {
         hint += "; `join` and `discover` name no other node";
     }
     if (is_unresolved || is_self_only) && std::env::var_os("KUBERNETES_SERVICE_HOST").is_some() {
-        hint += "; with a readiness probe on `is_ready`, the headless service needs `publishNotReadyAddresses: true`";
+        hint += "; with a readiness probe, the headless service needs `publishNotReadyAddresses: true`";
     }
     hint
 }

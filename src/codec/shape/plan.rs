@@ -194,6 +194,12 @@ impl Plan {
         }
     }
 
+    /// Returns the plan of a reader that accepts any value.
+    #[cfg(feature = "macros")]
+    pub(crate) fn describing(writer: Shape) -> Self {
+        Self { ops: vec![Op::Describe { part: 0, reason: None }], is_copy: vec![false], ..Self::empty(writer) }
+    }
+
     /// Returns for each operation whether it and all operations below it have a property.
     pub(super) fn unchanged(&self, has_property: fn(&Op) -> bool) -> Vec<bool> {
         let changed = leads_to(self.ops.len(), |id| self.ops[id].children(), |id| !has_property(&self.ops[id]));

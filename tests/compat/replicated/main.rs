@@ -11,3 +11,4 @@ mod harness;
 mod files;
 mod mixed;
 mod site;
+mod tool;

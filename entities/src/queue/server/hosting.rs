@@ -39,19 +39,25 @@ pub struct QueueHosting {
     startup: Startup,
     server: Arc<Server>,
     manages_dead_letters: bool,
+    shows_dead_letters: bool,
 }
 
 impl QueueHosting {
     pub(in crate::queue) fn new(node: &WeakNode, store: Arc<dyn DynStore>, server: Arc<Server>) -> Self {
         let kind = StoredKind { name: KIND, version: 1, has_timers: false };
         let startup = Startup::new(node.clone(), store, kind, Phases::OF_QUEUES);
-        Self { startup, server, manages_dead_letters: false }
+        Self { startup, server, manages_dead_letters: false, shows_dead_letters: false }
     }
 
     /// Lets the tool list, retry and delete dead letters, and cancel and purge messages. It shows their keys and errors. By
     /// default it cannot. This is no access control: each member can do the same through a [`Consumer`](crate::queue::Consumer).
     pub fn manage_dead_letters(self) -> Self {
         Self { manages_dead_letters: true, ..self }
+    }
+
+    /// Like [`manage_dead_letters`](Self::manage_dead_letters), and also lets the tool print the messages of dead letters.
+    pub fn show_dead_letters(self) -> Self {
+        Self { shows_dead_letters: true, ..self.manage_dead_letters() }
     }
 
     /// Sets the time for which a draining host waits for the jobs of other nodes, after its own jobs. The default is 2 s.
@@ -91,7 +97,7 @@ impl QueueHosting {
     }
 
     async fn start(self) -> Result<(), HostError> {
-        let Self { startup, server, manages_dead_letters } = self;
+        let Self { startup, server, manages_dead_letters, shows_dead_letters } = self;
         let serve = || server.serve(&startup.node().map_err(|_| RegistryError::Shutdown)?);
         server.served.get_or_init(serve).clone().map_err(HostError::Node)?;
         let host = startup.run(Sections::serve).await?.shards.clone();
@@ -99,6 +105,9 @@ impl QueueHosting {
         let node = startup.node()?;
         if manages_dead_letters {
             server.clone().serve_tool(&node).map_err(HostError::Node)?;
+        }
+        if shows_dead_letters {
+            server.clone().serve_content(&node).map_err(HostError::Node)?;
         }
         #[cfg(feature = "metrics")]
         tokio::spawn(super::metrics::publish(server.clone(), host.clone(), node.name().clone()));

@@ -1,4 +1,4 @@
-//! The methods with which the tool changes queues.
+//! The methods with which the tool reads and changes queues.
 
 use std::sync::Arc;
 
@@ -8,7 +8,9 @@ use distribute::error::RegistryError;
 use super::Server;
 use crate::key::Key;
 use crate::protocol::Rejection;
-use crate::queue::protocol::{Command, DEAD_LETTERS, DISCARD, DiscardRequest, Failure, LetterRequest, Reply};
+use crate::queue::protocol::{
+    Command, DEAD_LETTERS, DISCARD, DiscardRequest, Failure, LETTER_CONTENT, LetterAction, LetterRequest, Listed, Reply,
+};
 
 impl Server {
     pub(super) fn serve_tool(self: Arc<Self>, node: &Node) -> Result<(), RegistryError> {
@@ -26,6 +28,20 @@ impl Server {
             async move {
                 let Reply::Discarded(discarded) = reply.await? else { unreachable!("the command returns a count") };
                 Ok(discarded)
+            }
+        })?;
+        Ok(())
+    }
+
+    pub(super) fn serve_content(self: Arc<Self>, node: &Node) -> Result<(), RegistryError> {
+        node.handle(LETTER_CONTENT, move |LetterRequest { section, consumer, positions, .. }| {
+            let command =
+                Command::Letters { consumer, positions, action: LetterAction::List, max_message_size: u64::MAX };
+            let reply = self.clone().ask(section, command);
+            async move {
+                let Reply::Letters(_, items) = reply.await? else { unreachable!("the command returns a page") };
+                let Some(Listed::Item(item)) = items.into_iter().next() else { return Ok(None) };
+                item.envelope().map(Some).map_err(|error| error.to_string())
             }
         })?;
         Ok(())

@@ -13,11 +13,12 @@ use crate::error::StoreError;
 use crate::store::sqlite::backup::{self, copy_database};
 use crate::store::sqlite::files::beside;
 use crate::store::sqlite::opening::{Format, IfMissing, Reading, format};
-use crate::store::sqlite::store_error;
+use crate::store::sqlite::{digest, store_error};
 
 /// The newest entry of the log that a [backup](super::ReplicatedStore::backup) contains.
 ///
-/// Of the backups of several voters, the newest has the highest `(term, index)`. A restore starts both numbers again.
+/// The term counts the elections of the store, and the index its entries. Of the backups of several voters, the newest has the
+/// highest `(term, index)`. A restore starts both numbers again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct BackupInfo {
@@ -47,6 +48,14 @@ pub(super) fn backup(path: &Path, target: &Path) -> Result<BackupInfo, StoreErro
         })
     };
     backup::write(path, target, convert)
+}
+
+/// Turns a snapshot into a backup, and verifies that as a restore does. Blocks.
+pub(super) fn convert_snapshot(path: &Path) -> Result<(), StoreError> {
+    let failed = |error| store_error(path, &error);
+    convert(&mut connect(path, IfMissing::Fail)?).map_err(failed)?;
+    backup::seal(path).map_err(failed)?;
+    digest::verify(path, &connect(path, IfMissing::Fail)?)
 }
 
 fn connect_to_source(path: &Path) -> Result<Connection, StoreError> {

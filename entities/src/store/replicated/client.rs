@@ -14,11 +14,11 @@ use tokio::time::{Instant, sleep, timeout};
 use super::findings;
 use super::format::StoreId;
 use super::operation::{Action, Output, Query, Update, check_size};
-use super::protocol::{EXECUTE, HANDLES, Leader, Operation, Rejection, Request, Response, Summary};
-use super::rules::List;
+use super::protocol::{EXECUTE, Operation, Rejection, Request, Response, Summary};
 use super::survey::{MIN_INTERVAL, Survey};
 use super::window::Window;
 use crate::error::{StoreError, explain};
+use crate::store::voters::status::{HANDLES, Leader, List};
 use crate::{TARGET, lock};
 
 /// Time limit for one operation. It outlasts several elections.

@@ -8,8 +8,8 @@ use tokio::time::Instant;
 
 use super::format::VoterId;
 use super::raft::MAX_ELECTION_TIMEOUT;
-use super::space::Space;
 use crate::lock;
+use crate::store::voters::status::Space;
 
 /// Time for which a member may be silent. The limits of openraft are too short for a path through a relay.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(10);

@@ -14,24 +14,21 @@ use tokio::time::Instant;
 
 use super::connections::connect;
 use super::file::random;
-use super::format::{Commits, VoterId};
+use super::format::{Commits, Run, VoterId};
 use super::operation::Output;
 use super::receipt::{self, Receipt};
 use super::schema;
-use super::space::{Space, Usage};
-use super::witness::Run;
+use super::space::Usage;
 use crate::error::StoreError;
 use crate::lock;
 use crate::store::sqlite::files::{Files, file_error};
 use crate::store::sqlite::opening::{IfMissing, has_log, open_error, start_log};
 use crate::store::sqlite::room::{self, Purpose, Room};
 use crate::store::sqlite::{column, stopped, store_error};
+use crate::store::voters::status::Space;
 
 /// Size to which SQLite shortens its write-ahead log after a large transaction, in bytes.
 const MAX_IDLE_WAL_SIZE: u64 = 16 << 20;
-
-/// Duration of a transaction from which a disk is stalled. A leader then hands over, because its heartbeats do not wait for it.
-pub(super) const STALL_TIME: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Durability {

@@ -4,22 +4,24 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use distribute::__companion::{Duty, Stall, report_stall_or_outage};
+use distribute::__companion::{Duty, Impediment, Stall, report_stall_or_outage};
 use distribute::NodeName;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::file::VoterFile;
-use super::findings::{self, Expected, SUBJECT};
-use super::format::{StoreId, VoterId};
-use super::protocol::{HANDLES, Status};
+use super::findings::{self, SUBJECT};
+use super::format::{Members, StoreId, VoterId};
 use super::rivals::Rivals;
-use super::rules::{Content, Obstacle, check_creation};
+use super::rules::{Obstacle, check_creation};
 use super::server::Server;
-use super::survey::{MIN_INTERVAL, Statuses};
+use super::survey::MIN_INTERVAL;
 use super::voter::Voter;
 use crate::error::StoreError;
 use crate::store::sqlite::stopped;
+use crate::store::voters::faults::{self, Expected, joined};
+use crate::store::voters::status::{Content, HANDLES, Status};
+use crate::store::voters::statuses::Statuses;
 use crate::{TARGET, lock};
 
 /// Time between two rounds.
@@ -45,6 +47,10 @@ pub(super) struct Driver {
     troubled_rounds: usize,
     /// By their reason, and by whether the store has an outage.
     stalls: BTreeMap<(String, bool), Stall>,
+    /// Exists while the voter has failed, or has no quorum.
+    impediment: Option<Impediment>,
+    /// The members that the voter had applied in the last round.
+    members: Option<Members>,
 }
 
 /// The next attempt to use the file.
@@ -65,6 +71,8 @@ impl Driver {
             retry: Retry { time: Instant::now(), delay: INTERVAL },
             troubled_rounds: 0,
             stalls: BTreeMap::new(),
+            impediment: None,
+            members: None,
         }
     }
 
@@ -80,6 +88,8 @@ impl Driver {
             }
         }
         self.stop_voter().await;
+        #[cfg(feature = "metrics")]
+        super::metrics::record(&self.name, Statuses::default());
         Ok(())
     }
 
@@ -115,13 +125,40 @@ impl Driver {
         if let Some(voter) = self.server.voter() {
             // A voter that waits for its disk or for a quorum must not delay the reports.
             is_handing_over = timeout(INTERVAL, self.maintain(&voter, &statuses)).await.unwrap_or(true);
+            self.log_members(&voter);
         }
         if self.server.state().is_stopping && !is_handing_over {
             self.hand_over = None;
         }
         let findings = self.findings(obstacle.as_ref(), &statuses);
-        self.report(findings);
+        let is_outage = self.troubled_rounds >= PATIENT_ROUNDS && self.server.client.obstacle().is_some();
+        self.report(findings, is_outage);
+        self.update_impediment(&statuses, is_outage);
+        #[cfg(feature = "metrics")]
+        super::metrics::record(&self.name, statuses);
         Ok(())
+    }
+
+    fn log_members(&mut self, voter: &Voter) {
+        let Some((_, members)) = voter.state.applied().members else { return };
+        if self.members.replace(members.clone()).is_some_and(|earlier| earlier != members) {
+            let voters = joined(&members.voter_names());
+            let learners = joined(members.nodes.iter().filter(|(id, _)| !members.is_voter(**id)).map(|(_, name)| name));
+            tracing::info!(target: TARGET, voters, learners, "members of the store have changed");
+        }
+    }
+
+    /// A node that is no voter yet has none, because the store can add it only after the update of the other nodes. An election
+    /// counts only if it lasts.
+    fn update_impediment(&mut self, statuses: &Statuses, is_outage: bool) {
+        let own = self.server.status();
+        let is_voter = self.members.as_ref().is_some_and(|members| members.voter_names().contains(&self.name));
+        let has_quorum = own.report.content.store().is_some_and(|store| statuses.has_quorum(store)) && !is_outage;
+        let is_impeded = own.failure.is_some() || is_voter && !has_quorum;
+        if is_impeded != self.impediment.is_some() {
+            tracing::debug!(target: TARGET, is_impeded, has_quorum, "readiness of the voter has changed");
+            self.impediment = self.server.client.node.upgrade().filter(|_| is_impeded).as_ref().map(Impediment::new);
+        }
     }
 
     fn statuses(&self) -> Statuses {
@@ -233,22 +270,26 @@ impl Driver {
     fn findings(&mut self, obstacle: Option<&Obstacle>, statuses: &Statuses) -> Vec<String> {
         let own = self.server.status();
         let store = own.report.content.store();
-        let mut faults = match (&own.failure, store) {
-            (Some(error), _) => vec![findings::of_failure("this node", error)],
+        let mut found = match (&own.failure, store) {
+            (Some(error), _) => vec![faults::of_failure("this node", error)],
             (None, None) => Vec::from_iter(obstacle.map(|obstacle| findings::of_creation(obstacle, statuses))),
-            (None, Some(store)) => findings::of_members(store, statuses, self.record_progress(store, statuses)),
+            (None, Some(store)) => {
+                let of_members = faults::of_members(store, statuses, self.record_progress(store, statuses));
+                faults::of_outage(store, statuses).into_iter().chain(of_members).collect()
+            }
         };
-        faults.extend(self.rival_store(&own));
-        let mut changes = store.map_or_else(Vec::new, |store| findings::of_list(store, &own.report.list, statuses));
+        found.extend(self.rival_store(&own));
+        let mut changes =
+            store.map_or_else(Vec::new, |store| faults::of_list(store, "this node", &own.report.list, statuses));
         // An operator stops the removed voters when the health is clean, so each change but the first must show at once.
         if statuses.adopted_store().is_none() {
-            faults.append(&mut changes);
+            found.append(&mut changes);
         }
-        self.troubled_rounds = if faults.is_empty() { 0 } else { self.troubled_rounds + 1 };
+        self.troubled_rounds = if found.is_empty() { 0 } else { self.troubled_rounds + 1 };
         if self.troubled_rounds < PATIENT_ROUNDS {
-            faults.clear();
+            found.clear();
         }
-        [faults, changes].concat()
+        [found, changes].concat()
     }
 
     fn rival_store(&mut self, own: &Status) -> Option<String> {
@@ -270,13 +311,15 @@ impl Driver {
         self.progress[0]
     }
 
-    fn report(&mut self, findings: Vec<String>) {
-        let is_outage = self.troubled_rounds >= PATIENT_ROUNDS && self.server.client.obstacle().is_some();
+    fn report(&mut self, findings: Vec<String>, is_outage: bool) {
         self.stalls.retain(|(reason, was_outage), _| findings.contains(reason) && *was_outage == is_outage);
         let Some(node) = self.server.client.node.upgrade() else { return };
         for reason in findings {
             self.stalls.entry((reason, is_outage)).or_insert_with_key(|(reason, _)| {
-                tracing::warn!(target: TARGET, reason, is_outage, "replicated store is waiting");
+                match is_outage {
+                    true => tracing::warn!(target: TARGET, reason, is_outage, "replicated store is waiting"),
+                    false => tracing::warn!(target: TARGET, reason, is_outage, "replicated store needs attention"),
+                }
                 report_stall_or_outage(&node, SUBJECT, reason, is_outage)
             });
         }

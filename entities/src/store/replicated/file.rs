@@ -10,12 +10,12 @@ use rusqlite::{Connection, ErrorCode, TransactionBehavior};
 
 use super::connections::{connect, connect_without_checkpoint};
 use super::format::{Applied, Identity, Members, Position, StoreId, VoterId};
-use super::rules::Content;
 use super::{receipt, schema};
 use crate::error::StoreError;
 use crate::store::sqlite::files::{beside, file_error, separation};
 use crate::store::sqlite::opening::{Format, IfMissing, check_permission_of_log, format, open_error, reject_directory};
 use crate::store::sqlite::{digest, room};
+use crate::store::voters::status::Content;
 
 /// A file that no other voter uses.
 #[derive(Debug)]

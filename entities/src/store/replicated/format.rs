@@ -1,17 +1,9 @@
 //! The values of Raft, as files and messages have them. Files store their encoding, so it may never change.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use distribute::{Bytes, Message, NodeName};
 use serde::{Deserialize, Serialize};
 
-/// A random number that a file gets when it is created. With an id that depends on the name of the node, a wiped disk
-/// would vote again, although it has lost its votes and its log.
-pub(super) type VoterId = u64;
-
-/// A random number that a store gets when it is created.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(super) struct StoreId(pub(super) u64);
+pub(super) use crate::store::voters::stored::{Commits, Members, Position, Run, StoreId, VoterId};
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Message)]
 #[message(tag = "distribute.store.identity")]
@@ -22,19 +14,6 @@ pub(super) struct Identity {
     pub(super) store: Option<StoreId>,
 }
 
-/// The number of transactions that have changed a file. Release 0.1.5 neither counts its own, nor removes this value.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Message)]
-#[message(tag = "distribute.store.commits")]
-pub(super) struct Commits(pub(super) u64);
-
-/// The term and the index of an entry.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Message)]
-#[message(tag = "distribute.store.position")]
-pub(super) struct Position {
-    pub(super) term: u64,
-    pub(super) index: u64,
-}
-
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Message)]
 #[message(tag = "distribute.store.vote")]
 pub(super) struct Vote {
@@ -42,35 +21,6 @@ pub(super) struct Vote {
     pub(super) candidate: VoterId,
     /// Whether a quorum has elected the candidate.
     pub(super) is_committed: bool,
-}
-
-/// The voters and the learners of a store.
-#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(super) struct Members {
-    /// One set of voters. During a change, the old and the new set.
-    pub(super) voters: Vec<BTreeSet<VoterId>>,
-    /// The node of each voter and learner.
-    pub(super) nodes: BTreeMap<VoterId, NodeName>,
-}
-
-impl Members {
-    pub(super) fn is_voter(&self, id: VoterId) -> bool {
-        self.voters.iter().any(|voters| voters.contains(&id))
-    }
-
-    /// Returns the voters of both sets.
-    pub(super) fn voting(&self) -> impl Iterator<Item = (VoterId, &NodeName)> {
-        self.nodes.iter().map(|(id, name)| (*id, name)).filter(|(id, _)| self.is_voter(*id))
-    }
-
-    pub(super) fn voter_names(&self) -> BTreeSet<NodeName> {
-        self.voting().map(|(_, name)| name.clone()).collect()
-    }
-
-    /// Returns whether a condition holds for a majority of each set of voters.
-    pub(super) fn has_quorum(&self, holds: impl Fn(VoterId) -> bool) -> bool {
-        self.voters.iter().all(|voters| 2 * voters.iter().filter(|id| holds(**id)).count() > voters.len())
-    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Message)]

@@ -12,13 +12,14 @@ use openraft::{LogState, RaftLogReader};
 use rusqlite::Connection;
 use tokio::time::Instant;
 
-use super::disk::{Disk, Durability, STALL_TIME};
+use super::disk::{Disk, Durability};
 use super::format::{Command, Entry, Payload, Position, Vote};
 use super::raft::{Types, log_id};
 use super::schema;
 use crate::error::StoreError;
 use crate::lock;
 use crate::store::BATCH_SIZE;
+use crate::store::voters::status::STALL_TIME;
 
 /// Size of the newest entries that stay in memory after their sync, in bytes. Only a voter that is behind needs older ones.
 const CACHE_SIZE: u64 = 8 << 20;

@@ -1,23 +1,14 @@
 //! The calls between the handles and the voters of a store.
 
-use std::collections::BTreeSet;
-use std::time::Duration;
-
 use distribute::rpc::RequestStream;
-use distribute::{Bytes, Group, Message, Method, NodeName};
+use distribute::{Bytes, Message, Method};
 use serde::{Deserialize, Serialize};
 
 use super::format::{Entry, Members, Position, StoreId, Vote, VoterId};
 use super::operation::{Output, Query};
-use super::rules::Report;
-use super::space::Space;
-use super::witness::Run;
 use crate::error::StoreError;
+use crate::store::voters::status::Space;
 
-/// The nodes whose handle has found a store. While one of them runs, no other store is created.
-pub(super) const HANDLES: Group<()> = Group::new("distribute.store.handles");
-
-pub(super) const STATUS: Method<(), Status> = Method::new("distribute.store.status");
 pub(super) const EXECUTE: Method<Request, Result<Response, Rejection>> = Method::new("distribute.store.execute");
 pub(super) const RAFT: Method<RaftRequest, Result<RaftResponse, Rejection>> = Method::new("distribute.store.raft");
 
@@ -31,48 +22,6 @@ pub(super) const SNAPSHOT: Method<SnapshotRequest, Result<Vote, Rejection>, Requ
 /// Returns the offset at which an interrupted snapshot can continue. Voters of 0.1.5 lack this method.
 pub(super) const SNAPSHOT_OFFSET: Method<SnapshotRequest, Option<u64>> =
     Method::new("distribute.store.snapshot-offset");
-
-/// The state of a node with a file.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Message)]
-#[message(tag = "distribute.store.status")]
-pub(super) struct Status {
-    pub(super) report: Report,
-    /// The last error of the file, until it works again.
-    pub(super) failure: Option<StoreError>,
-    /// `None` while Raft does not run.
-    pub(super) voter: Option<VoterStatus>,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct VoterStatus {
-    pub(super) leader: Option<Leader>,
-    pub(super) members: Members,
-    pub(super) applied: Option<Position>,
-    pub(super) is_adopted: bool,
-    pub(super) space: Space,
-    /// The duration of the last transaction with a sync.
-    pub(super) sync_time: Duration,
-    /// Whether the present transaction takes too long.
-    pub(super) is_stalled: bool,
-    /// The recipient and the cause of the last snapshot, if this node has failed to send it.
-    pub(super) snapshot_failure: Option<(VoterId, String)>,
-    /// Whether the node should lead: it does not stop, and its disk is neither stalled nor full.
-    pub(super) is_fit: bool,
-    /// The last entry of the log. Voters of 0.1.5 send none of the following fields.
-    #[serde(default)]
-    pub(super) appended: Option<u64>,
-    #[serde(default)]
-    pub(super) run: Option<Run>,
-    /// The other members that have returned with an older file.
-    #[serde(default)]
-    pub(super) reverted: BTreeSet<VoterId>,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Leader {
-    pub(super) term: u64,
-    pub(super) node: NodeName,
-}
 
 #[derive(Clone, Debug, Serialize, Deserialize, Message)]
 #[message(tag = "distribute.store.request")]
@@ -213,11 +162,13 @@ mod tests {
 
     use super::super::operation::Update;
     use super::*;
+    use crate::store::voters::backup::BACKUP;
+    use crate::store::voters::status::STATUS;
 
     #[test]
     fn messages_stay_compatible() {
         let shapes = Shapes::new().strict().method(STATUS).method(EXECUTE).message::<Update>();
-        let shapes = shapes.method(RAFT).method(PART).method(SNAPSHOT).method(SNAPSHOT_OFFSET);
+        let shapes = shapes.method(RAFT).method(PART).method(SNAPSHOT).method(SNAPSHOT_OFFSET).method(BACKUP);
         shapes.check(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/replicated-shapes.txt")).unwrap();
     }
 }

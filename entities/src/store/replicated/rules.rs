@@ -6,51 +6,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use distribute::NodeName;
-use serde::{Deserialize, Serialize};
 
 use super::format::{Members, StoreId, VoterId};
-
-/// The names that a node has passed to `open`.
-pub(super) type List = BTreeSet<NodeName>;
-
-/// The content of a node's file.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(super) enum Content {
-    /// Only an id.
-    Blank(VoterId),
-    /// The tables of a `SqliteStore`.
-    Plain,
-    Joined(VoterId, StoreId),
-}
-
-impl Content {
-    pub(super) fn voter(self) -> Option<VoterId> {
-        match self {
-            Self::Blank(voter) | Self::Joined(voter, _) => Some(voter),
-            Self::Plain => None,
-        }
-    }
-
-    pub(super) fn store(self) -> Option<StoreId> {
-        match self {
-            Self::Joined(_, store) => Some(store),
-            Self::Blank(_) | Self::Plain => None,
-        }
-    }
-
-    /// Returns the id under which the file belongs to a store, or can join it.
-    pub(super) fn id_in(self, store: StoreId) -> Option<VoterId> {
-        self.voter().filter(|_| self.store().is_none_or(|own| own == store))
-    }
-}
-
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Report {
-    pub(super) list: List,
-    /// Whether the node has called `open`, and not `open_existing`.
-    pub(super) may_create: bool,
-    pub(super) content: Content,
-}
+use crate::store::voters::status::{Content, List, Report};
 
 /// The last report of each node that responds, including this one.
 pub(super) type Reports = BTreeMap<NodeName, Report>;

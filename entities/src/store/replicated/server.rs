@@ -10,15 +10,13 @@ use distribute::{CallContext, Node};
 use tokio::sync::Notify;
 
 use super::client::Client;
-use super::disk::STALL_TIME;
+use super::download;
 use super::format::{Members, StoreId, Vote};
-use super::protocol::{
-    EXECUTE, Leader, PART, RAFT, Recipient, Rejection, SNAPSHOT, SNAPSHOT_OFFSET, STATUS, Status, VoterStatus,
-};
-use super::rules::{Content, Report};
+use super::protocol::{EXECUTE, PART, RAFT, Recipient, Rejection, SNAPSHOT, SNAPSHOT_OFFSET};
 use super::voter::Voter;
 use crate::error::StoreError;
-use crate::store::sqlite::room::Purpose;
+use crate::store::voters::backup::BACKUP;
+use crate::store::voters::status::{Content, Leader, Report, STALL_TIME, STATUS, Status, VoterStatus};
 use crate::{TARGET, lock};
 
 pub(super) struct Server {
@@ -83,8 +81,13 @@ impl Server {
             let voter = server.recipient(request.recipient);
             async move { voter?.on_part(request).await }
         })?;
-        let handles = vec![status, execute, raft, snapshot, snapshot_offset, part];
+        let mut handles = vec![status, execute, raft, snapshot, snapshot_offset, part];
         handles.iter().for_each(serve_until_drained);
+        if node.config().management {
+            let server = self.clone();
+            let serve = move |(), items| download::serve(server.client.clone(), server.voter(), items);
+            handles.push(node.handle_stream(BACKUP, serve)?);
+        }
         Ok(handles)
     }
 
@@ -123,7 +126,7 @@ fn voter_status(voter: &Voter, is_stopping: bool) -> VoterStatus {
     let applied = voter.state.applied();
     let space = voter.disk.space();
     let is_stalled = voter.disk.busy_time().is_some_and(|time| time >= STALL_TIME);
-    let is_fit = !is_stopping && !is_stalled && space.allows(Purpose::Addition);
+    let is_fit = !is_stopping && !is_stalled && !space.is_full();
     VoterStatus {
         leader,
         members,
@@ -137,5 +140,7 @@ fn voter_status(voter: &Voter, is_stopping: bool) -> VoterStatus {
         appended: voter.log.last_index(),
         run: Some(voter.disk.run()),
         reverted: lock(&voter.witness).reverted.clone(),
+        is_stopping,
+        sizes: Some(voter.sizes()),
     }
 }

@@ -1,12 +1,13 @@
 //! Snapshots: files with the tables of a voter, but without its identity, vote and log.
 
 use std::fs;
-use std::io::{Seek, SeekFrom, Write};
+use std::io::{self, Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};
 
 use distribute::Bytes;
 use rusqlite::Connection;
 use tempfile::{NamedTempFile, TempPath};
+use tokio::io::AsyncReadExt;
 use tokio::task::spawn_blocking;
 
 use super::connections::connect;
@@ -18,6 +19,9 @@ use crate::error::StoreError;
 use crate::store::sqlite::files::file_error;
 use crate::store::sqlite::opening::{Format, IfMissing, format};
 use crate::store::sqlite::{stopped, store_error};
+
+/// Bytes of a snapshot in one message.
+const CHUNK_SIZE: u64 = 256 << 10;
 
 /// A file whose state can replace that of another one.
 pub(super) enum SnapshotFile {
@@ -60,6 +64,21 @@ pub(super) async fn copy(voter: &Path) -> Result<(TempPath, Applied), StoreError
         Ok((target, applied))
     };
     spawn_blocking(copy).await.map_err(stopped)?
+}
+
+/// Like [`copy`], and stops a voter whose file turns out to be damaged.
+pub(super) async fn copy_for_transfer(disk: &Disk) -> Result<(TempPath, Applied), StoreError> {
+    copy(disk.path()).await.map_err(|error| match error {
+        StoreError::InvalidContent(_) => disk.fail(error),
+        error => error,
+    })
+}
+
+/// Returns `None` at the end of the file.
+pub(super) async fn read_chunk(file: &mut tokio::fs::File) -> io::Result<Option<Bytes>> {
+    let mut chunk = Vec::with_capacity(CHUNK_SIZE as usize);
+    file.take(CHUNK_SIZE).read_to_end(&mut chunk).await?;
+    Ok((!chunk.is_empty()).then(|| chunk.into()))
 }
 
 /// Writes a chunk of a received snapshot. The write of a cancelled call may end late, so each one has its own offset.

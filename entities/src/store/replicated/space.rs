@@ -3,13 +3,8 @@
 //! A voter cannot reject an entry, so the leader rejects a write before it proposes it. It does so early enough that the
 //! entries under way, the log, and the writes that free space still fit.
 
-use serde::{Deserialize, Serialize};
-
 use crate::store::sqlite::room::Purpose;
-
-/// Space that a voter needs for new data, in bytes. Half of it suffices for a replacement: the largest entry takes 16 MiB
-/// in the log and in the state, and as much again in the write-ahead log of SQLite.
-pub(super) const MIN_FREE_SIZE: u64 = 128 << 20;
+use crate::store::voters::status::{MIN_FREE_SIZE, Space};
 
 /// The sizes of a voter's file and disk, in bytes.
 #[derive(Clone, Copy)]
@@ -27,16 +22,16 @@ impl Usage {
         Space::new(self.on_disk, self.in_file)
     }
 
-    /// Returns the space beyond the minimum for new data that would remain beside another file of this size.
+    /// Returns the space that would remain beside another file of this size.
+    pub(super) fn space_beside(self, size: u64) -> Space {
+        Space::new(self.on_disk.saturating_sub(size), self.in_file)
+    }
+
+    /// Returns the part of that space beyond the minimum for new data.
     pub(super) fn spare_beside(self, size: u64) -> u64 {
-        let Space(space) = Space::new(self.on_disk.saturating_sub(size), self.in_file);
-        space.saturating_sub(MIN_FREE_SIZE)
+        self.space_beside(size).0.saturating_sub(MIN_FREE_SIZE)
     }
 }
-
-/// The space into which the file of a voter can grow, in bytes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Space(u64);
 
 impl Space {
     /// The free pages of the database count only up to the space on the disk, because the write-ahead log cannot use them.
@@ -46,7 +41,7 @@ impl Space {
 
     pub(super) fn allows(self, purpose: Purpose) -> bool {
         match purpose {
-            Purpose::Addition => self.0 >= MIN_FREE_SIZE,
+            Purpose::Addition => !self.is_full(),
             Purpose::Replacement => self.0 >= MIN_FREE_SIZE / 2,
             Purpose::Upkeep => true,
         }

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use distribute::__companion::{Duty, Phase, add_duty, is_guest, report_stall_or_outage, runtime};
+use distribute::__companion::{Duty, Impediment, Phase, add_duty, is_guest, report_stall_or_outage, runtime};
 use distribute::rpc::ServiceHandle;
 use distribute::{Config, Node};
 use tokio::sync::Mutex;
@@ -15,16 +15,17 @@ use tokio::time::sleep;
 use super::client::Client;
 use super::driver::Driver;
 use super::file::VoterFile;
-use super::findings::{SUBJECT, UNLISTED_VOTER, is_running};
+use super::findings::{SUBJECT, UNLISTED_VOTER};
 use super::protocol::Summary;
-use super::rules::{Content, List};
 use super::server::Server;
 use super::survey::MIN_INTERVAL;
 use crate::error::{StoreError, explain};
+use crate::lock;
 use crate::store::DynStore;
 use crate::store::sqlite::files::file_error;
 use crate::store::sqlite::stopped;
 use crate::store::users::Users;
+use crate::store::voters::status::{Content, List};
 
 /// Time between two surveys of an idle node without a file.
 const WATCH_INTERVAL: Duration = Duration::from_secs(2);
@@ -32,6 +33,9 @@ const WATCH_INTERVAL: Duration = Duration::from_secs(2);
 /// The server of a node. A further call of `open` shares it, so that a cancelled one can be repeated.
 #[derive(Default)]
 struct Running(Mutex<Weak<Server>>);
+
+/// Keeps a node from serving until a call of `open` has succeeded. A failed or cancelled call leaves it in place.
+struct Unopened(std::sync::Mutex<Option<Impediment>>);
 
 pub(super) struct Arguments {
     pub(super) path: PathBuf,
@@ -49,6 +53,7 @@ pub(super) async fn open(node: &Node, arguments: Arguments) -> Result<Arc<Client
     if is_guest(node) {
         return Err(StoreError::Denied("a guest cannot use a replicated store".to_owned()));
     }
+    let unopened = node.extension(|| Unopened(Some(Impediment::new(node)).into()));
     let min_size = Config::default().max_message_size;
     if node.config().max_message_size < min_size {
         return Err(StoreError::Denied(format!(
@@ -71,9 +76,11 @@ pub(super) async fn open(node: &Node, arguments: Arguments) -> Result<Arc<Client
     };
     tokio::select! {
         biased;
-        _ = stop.due() => Err(stopping()),
-        ready = ready => ready.map(|()| client.clone()),
+        _ = stop.due() => return Err(stopping()),
+        ready = ready => ready?,
     }
+    lock(&unopened.0).take();
+    Ok(client)
 }
 
 /// Returns `None` for a node outside its list that has no file.
@@ -91,6 +98,8 @@ async fn start_server(node: Node, arguments: Arguments) -> Result<Option<Arc<Ser
     if !list.contains(&name) && !tokio::fs::try_exists(&path).await.map_err(|error| file_error(&path, &error))? {
         return Ok(None);
     }
+    // Without a method, the tool cannot tell that this node belongs to a store.
+    let _verifying = report_stall_or_outage(&node, SUBJECT, "this node verifies its file", true);
     let (file, content) = spawn_blocking(move || VoterFile::open(path, name)).await.map_err(stopped)??;
     let duty = |phase| add_duty(&node, phase, SUBJECT).ok_or_else(stopping);
     let hand_over = duty(Phase::Prepare)?;
@@ -147,10 +156,7 @@ async fn release_hosts(client: &Client, store: Arc<dyn DynStore>, flush: Duty) {
 }
 
 fn has_quorum(client: &Client) -> bool {
-    let statuses = client.survey.statuses.borrow();
-    let Some(store) = client.store() else { return false };
-    let Some(members) = statuses.foremost(store).map(|voter| &voter.members) else { return false };
-    members.has_quorum(|id| members.nodes.get(&id).is_some_and(|name| is_running(store, id, name, &statuses)))
+    client.store().is_some_and(|store| client.survey.statuses.borrow().has_quorum(store))
 }
 
 /// The driver reports the reason for this wait.

@@ -1,20 +1,20 @@
 //! The last status of each node with a file. The handle and the voter of a node share it.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use distribute::__companion::runtime;
 use distribute::NodeName;
-use distribute::error::CallError;
 use distribute::node::WeakNode;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
 use super::format::StoreId;
-use super::protocol::{Leader, STATUS, Status, VoterStatus};
-use super::rules::{List, Reports};
+use super::rules::Reports;
 use crate::lock;
+use crate::store::voters::status::{List, STATUS};
+use crate::store::voters::statuses::{Absence, MAX_MEMBERS, Statuses};
 
 /// Shortest time between two calls to one node, however many operations wait.
 pub(super) const MIN_INTERVAL: Duration = Duration::from_millis(25);
@@ -22,48 +22,9 @@ pub(super) const MIN_INTERVAL: Duration = Duration::from_millis(25);
 /// Longer than a dial, whose error names the cause.
 const TIMEOUT: Duration = Duration::from_secs(6);
 
-/// Most nodes that are asked because another one names them as members: two sets of five voters, and five learners.
-const MAX_MEMBERS: usize = 15;
-
-/// The result of the last call to each node.
-#[derive(Clone, Default)]
-pub(super) struct Statuses(pub(super) BTreeMap<NodeName, Result<Status, CallError>>);
-
 impl Statuses {
-    pub(super) fn get(&self, name: &NodeName) -> Option<&Status> {
-        self.0.get(name)?.as_ref().ok()
-    }
-
-    pub(super) fn iter(&self) -> impl Iterator<Item = (&NodeName, &Status)> {
-        self.0.iter().filter_map(|(name, status)| Some((name, status.as_ref().ok()?)))
-    }
-
     pub(super) fn reports(&self) -> Reports {
         self.iter().map(|(name, status)| (name.clone(), status.report.clone())).collect()
-    }
-
-    pub(super) fn voters(&self, store: StoreId) -> impl Iterator<Item = &VoterStatus> {
-        let of_store = self.iter().filter(move |(_, status)| status.report.content.store() == Some(store));
-        of_store.filter_map(|(_, status)| status.voter.as_ref())
-    }
-
-    /// Returns the voter that has applied the most entries.
-    pub(super) fn foremost(&self, store: StoreId) -> Option<&VoterStatus> {
-        self.voters(store).max_by_key(|voter| voter.applied)
-    }
-
-    pub(super) fn leader(&self, store: StoreId) -> Option<&Leader> {
-        self.voters(store).filter_map(|voter| voter.leader.as_ref()).max_by_key(|leader| leader.term)
-    }
-
-    pub(super) fn of_leader(&self, store: StoreId) -> Option<&VoterStatus> {
-        self.get(&self.leader(store)?.node)?.voter.as_ref()
-    }
-
-    /// Returns a store that serves.
-    pub(super) fn adopted_store(&self) -> Option<StoreId> {
-        let (_, status) = self.iter().find(|(_, status)| status.voter.as_ref().is_some_and(|it| it.is_adopted))?;
-        status.report.content.store()
     }
 }
 
@@ -109,7 +70,7 @@ impl Survey {
 
     async fn ask(self: Arc<Self>, name: NodeName) {
         let Some(call) = self.node.upgrade().map(|node| node.call(&name, STATUS, ()).timeout(TIMEOUT)) else { return };
-        let status = call.await;
+        let status = call.await.map_err(Absence::from);
         self.statuses.send_modify(|statuses| _ = statuses.0.insert(name.clone(), status));
         sleep(MIN_INTERVAL).await;
         lock(&self.asked).remove(&name);

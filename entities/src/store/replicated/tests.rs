@@ -16,10 +16,10 @@ use super::format::{Command, Entry, Payload, Position};
 use super::log::Log;
 use super::operation::{Action, Output, Query, Update};
 use super::raft::{Peer, Types};
-use super::space::{MIN_FREE_SIZE, Space};
 use super::state::State;
 use crate::key::{Key, SHARDS};
 use crate::store::sqlite::room::Purpose;
+use crate::store::voters::status::{MIN_FREE_SIZE, Space};
 use crate::store::{
     Change, CheckedWrite, KeyScan, MemoryStore, Record, RecordRemoval, RecordScan, RecordWrite, Store, TimerChange,
     TimerScan, Write, digest, shard_row,

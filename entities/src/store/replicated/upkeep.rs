@@ -7,14 +7,14 @@ use openraft::{EntryPayload, Precondition};
 use rusqlite::Connection;
 
 use super::disk::Durability;
-use super::findings::joined;
 use super::format::{Command, Members, VoterId};
-use super::rules::{Leadership, List, Step};
+use super::rules::{Leadership, Step};
 use super::schema;
 use super::space::Usage;
-use super::survey::Statuses;
 use super::voter::Voter;
 use crate::store::sqlite::room::Purpose;
+use crate::store::voters::status::{List, Sizes};
+use crate::store::voters::statuses::Statuses;
 use crate::{TARGET, lock};
 
 /// Size of the log with which a restarted voter catches up without a snapshot, in bytes.
@@ -71,15 +71,8 @@ impl Voter {
                 self.raft.append_membership(membership, EntryPayload::Blank, [is_unchanged]).await
             }
         };
-        match proposed {
-            Ok(_) => {
-                let members = self.members();
-                let voters = joined(&members.voter_names());
-                let learners =
-                    joined(members.nodes.iter().filter(|(id, _)| !members.is_voter(**id)).map(|(_, name)| name));
-                tracing::info!(target: TARGET, voters, learners, "members of the store have changed");
-            }
-            Err(error) => tracing::debug!(target: TARGET, ?step, %error, "cannot change the members of the store"),
+        if let Err(error) = proposed {
+            tracing::debug!(target: TARGET, ?step, %error, "cannot change the members of the store");
         }
     }
 
@@ -106,6 +99,11 @@ impl Voter {
         }
     }
 
+    pub(super) fn sizes(&self) -> Sizes {
+        let log = self.log.size();
+        Sizes { state: self.disk.usage().used.saturating_sub(log), log }
+    }
+
     pub(super) async fn purge_log(&self) {
         let members = self.members();
         self.transfers.keep(|id| members.nodes.contains_key(&id));
@@ -113,7 +111,7 @@ impl Voter {
         // The log is of no use for a member that lacks a purged entry.
         let slowest = last_entries.into_iter().filter(|last| !self.log.is_surplus(last + 1)).min();
         let usage = self.disk.usage();
-        let copy_size = if self.transfers.has_copy() { 0 } else { usage.used.saturating_sub(self.log.size()) };
+        let copy_size = if self.transfers.has_copy() { 0 } else { self.sizes().state };
         let Some(last) = last_purged(usage, copy_size, slowest, |size| self.log.last_surplus(size)) else { return };
         // The short log of a full disk waits for the requests that are under way, or else each would cause a snapshot.
         self.log.set_surplus(self.log.last_surplus(LOG_SIZE).min(Some(last.min(self.state.last_index()))));
@@ -143,8 +141,8 @@ fn last_purged(
 
 #[cfg(test)]
 mod tests {
-    use super::super::space::MIN_FREE_SIZE;
     use super::*;
+    use crate::store::voters::status::MIN_FREE_SIZE;
 
     #[test]
     fn log_waits_for_a_slow_member_up_to_its_limit_and_while_a_copy_fits() {

@@ -27,7 +27,6 @@ use super::protocol::{
 };
 use super::raft::{self, Invalid, Types, log_id, position};
 use super::schema;
-use super::space::{MIN_FREE_SIZE, Space};
 use super::state::State;
 use super::transfers::Transfers;
 use super::window::Window;
@@ -35,6 +34,7 @@ use super::witness::Witness;
 use crate::error::{StoreError, explain};
 use crate::lock;
 use crate::store::sqlite::room::Purpose;
+use crate::store::voters::status::{MIN_FREE_SIZE, Space};
 
 pub(super) struct Voter {
     pub(super) id: VoterId,

@@ -5,17 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use distribute::Message;
 use serde::{Deserialize, Serialize};
 
-use super::format::{Commits, Members, VoterId};
-
-/// The commits of a voter since it has opened its file.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Run {
-    /// A random number.
-    pub(super) id: u64,
-    /// The count that the voter has found in its file.
-    pub(super) first: Commits,
-    pub(super) synced: Commits,
-}
+use super::format::{Members, Run, VoterId};
 
 /// The knowledge of one voter about the files of the others. Its file stores this, so the encoding may never change.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Message)]
@@ -44,6 +34,7 @@ impl Witness {
 
 #[cfg(test)]
 mod tests {
+    use super::super::format::Commits;
     use super::*;
 
     fn is_reverted(id: u64, first: u64, synced: u64) -> bool {

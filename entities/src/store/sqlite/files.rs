@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 
 use super::MIN_FILE_SIZE;
 use crate::error::StoreError;
+use crate::store::backup_file::with_suffix;
 
 const SUFFIXES: [&str; 2] = ["-wal", "-shm"];
 
@@ -124,12 +125,6 @@ pub(super) fn size_at_rest(path: &Path) -> Option<u64> {
     let path = path.canonicalize().ok()?;
     let size = path.metadata().ok()?.len();
     ["-wal", "-journal"].iter().all(|suffix| !with_suffix(&path, suffix).exists()).then_some(size)
-}
-
-pub(crate) fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
-    let mut name = path.as_os_str().to_owned();
-    name.push(suffix);
-    name.into()
 }
 
 #[cfg(unix)]

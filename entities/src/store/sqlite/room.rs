@@ -8,11 +8,12 @@ use std::path::{Path, PathBuf};
 
 use rusqlite::{Connection, TransactionBehavior, ffi};
 
-use super::files::{file_error, with_suffix};
+use super::files::file_error;
 use super::reserve::Reserve;
 use super::{column, store_error};
 use crate::TARGET;
 use crate::error::StoreError;
+use crate::store::backup_file::with_suffix;
 use crate::store::{RecordWrite, Write};
 
 /// Size that the log can always reach, in bytes.

@@ -4,10 +4,11 @@
 use std::fs::{File, TryLockError};
 use std::path::{Path, PathBuf};
 
-use super::files::{file_error, with_suffix};
+use super::files::file_error;
 use super::{LOCK_ATTEMPTS, LOCK_INTERVAL};
 use crate::TARGET;
 use crate::error::StoreError;
+use crate::store::backup_file::with_suffix;
 
 /// Version 3.51.3.
 const FIRST_SAFE_VERSION: i32 = 3_051_003;

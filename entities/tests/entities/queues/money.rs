@@ -1,6 +1,8 @@
 //! Processes that move money between entities through a queue, while they are killed and frozen.
 
-#[cfg(feature = "replicated")]
+#[cfg(all(feature = "replicated", unix))]
+mod operator;
+#[cfg(all(feature = "replicated", unix))]
 mod voters;
 
 use std::sync::Arc;
@@ -73,7 +75,7 @@ async fn child() {
     let node = Node::builder(format!("{role}@127.0.0.1:0")).cookie(Cookie::load(cookie).unwrap());
     let node = node.join(seed).start().await.unwrap();
     node.ready().await.unwrap();
-    #[cfg(feature = "replicated")]
+    #[cfg(all(feature = "replicated", unix))]
     if role != "worker" && store.contains(',') {
         host(&node, role, voters::connect(&node, store).await).await;
         return run_child(node).await;
@@ -101,6 +103,7 @@ pub(crate) struct Bank {
     store: String,
     processes: Vec<Process>,
     transfers: Events<(u64, Effect)>,
+    next_amount: Arc<AtomicU64>,
     callers: JoinSet<()>,
 }
 
@@ -115,15 +118,22 @@ impl Bank {
         let directory = tempfile::tempdir().unwrap();
         let cookie = Cookie::load_or_generate(directory.path().join("cookie")).unwrap();
         let node = Node::builder("test@127.0.0.1:0").cookie(cookie).start().await.unwrap();
-        Self { directory, node, store, processes: Vec::new(), transfers: Events::new(), callers: JoinSet::new() }
+        Self {
+            directory,
+            node,
+            store,
+            processes: Vec::new(),
+            transfers: Events::new(),
+            next_amount: Arc::new(AtomicU64::new(1)),
+            callers: JoinSet::new(),
+        }
     }
 
     async fn open(&mut self) {
         self.start_each_role();
         self.start_each_role();
-        let next = Arc::new(AtomicU64::new(1));
         for _ in 0..4 {
-            self.callers.spawn(transfer(Entities::new(&self.node), next.clone(), self.transfers.clone()));
+            self.callers.spawn(transfer(Entities::new(&self.node), self.next_amount.clone(), self.transfers.clone()));
         }
         self.progress().await;
     }

@@ -7,7 +7,7 @@ use distribute::error::CallError;
 use openraft::raft::AppendError;
 use openraft::type_config::alias::VoteOf;
 use tokio::fs::File;
-use tokio::io::{AsyncReadExt, AsyncSeekExt};
+use tokio::io::AsyncSeekExt;
 use tokio::time::{sleep, timeout};
 
 use super::super::arrivals::MAX_INTERRUPTION;
@@ -17,11 +17,8 @@ use super::super::protocol::{SNAPSHOT, SNAPSHOT_OFFSET, SnapshotRequest};
 use super::super::raft::Types;
 use super::super::snapshot;
 use super::{Client, Failure, INTERVAL, Network};
-use crate::error::{StoreError, explain};
+use crate::error::explain;
 use crate::{TARGET, lock};
-
-/// Bytes of a snapshot in one message.
-const CHUNK_SIZE: u64 = 256 << 10;
 
 /// Time after a failed transfer of a snapshot, because the next one copies the whole state again.
 const SNAPSHOT_DELAY: Duration = Duration::from_secs(2);
@@ -71,10 +68,7 @@ impl Client {
     /// Returns the last entry of the snapshot.
     async fn send_snapshot(&self, vote: Vote) -> Result<u64, Failure> {
         let turn = self.network.transfers.copy_turn.lock().await;
-        let (path, applied) = match snapshot::copy(self.network.disk.path()).await {
-            Err(error @ StoreError::InvalidContent(_)) => return Err(self.network.disk.fail(error).into()),
-            copied => copied?,
-        };
+        let (path, applied) = snapshot::copy_for_transfer(&self.network.disk).await?;
         if applied.last.is_some_and(|last| last.term > vote.term) {
             return Err("a later leader has changed the state".into());
         }
@@ -99,11 +93,9 @@ impl Client {
         file.seek(SeekFrom::Start(request.offset)).await?;
         let call = self.node()?.call_client_stream(&self.name, SNAPSHOT, request);
         let (mut chunks, response) = call.await?;
-        loop {
-            let mut chunk = Vec::with_capacity(CHUNK_SIZE as usize);
-            file.take(CHUNK_SIZE).read_to_end(&mut chunk).await?;
+        while let Some(chunk) = snapshot::read_chunk(file).await? {
             // The response has the cause of a failed send.
-            if chunk.is_empty() || chunks.send(chunk.into()).await.is_err() {
+            if chunks.send(chunk).await.is_err() {
                 break;
             }
         }
