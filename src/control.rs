@@ -120,6 +120,7 @@ impl NodeTask {
     ) {
         let accepting = self.tasks.spawn_boxed(accept(self.shared.clone()));
         self.tasks.spawn_boxed(trust::recheck_periodically(self.shared.clone()));
+        let pause_threshold = self.node.membership().pause_threshold();
         let mut stop_by = None;
         let mut deadline = None;
         self.drain_outputs();
@@ -127,6 +128,7 @@ impl NodeTask {
             let election = self.elections.poll_timeout(&self.shared.leaders);
             let timeouts = [self.node.poll_timeout(), election, self.leaving.deadline(), deadline];
             let timeout = timeouts.into_iter().flatten().min();
+            self.shared.expect_node_task(timeout, pause_threshold);
             // No branch waits, so the loop always reacts to the next event.
             tokio::select! {
                 biased;

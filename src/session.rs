@@ -145,6 +145,10 @@ pub(crate) struct Session {
     pub(crate) direct_error: Mutex<Option<ConnectError>>,
     /// Set if the session has ended with a possible loss of messages. Mailboxes keep it longer than the session.
     pub(crate) is_lost: Arc<AtomicBool>,
+    /// Set from a pause of this process until the peer has responded.
+    pub(crate) may_be_lost: AtomicBool,
+    /// Held by the call that pings the peer after a pause.
+    pub(crate) pause_turn: tokio::sync::Mutex<()>,
     /// The permissions of the guest, in a session between a guest and a gate.
     #[cfg(feature = "guests")]
     pub(crate) grant: Option<Arc<Grant>>,
@@ -241,6 +245,8 @@ impl Session {
             peer_flags: peer.flags,
             is_hidden: peer.purpose == Purpose::Hidden,
             is_lost: Arc::default(),
+            may_be_lost: AtomicBool::new(false),
+            pause_turn: tokio::sync::Mutex::default(),
             direct_error: Mutex::default(),
             #[cfg(feature = "guests")]
             grant: peer.grant.clone(),

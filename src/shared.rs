@@ -17,6 +17,7 @@ pub(crate) mod methods;
 pub(crate) mod monitors;
 pub(crate) mod node_queue;
 pub(crate) mod path_faults;
+pub(crate) mod pauses;
 pub(crate) mod pending_replies;
 pub(crate) mod resolvers;
 pub(crate) mod sessions;
@@ -142,6 +143,7 @@ pub(crate) struct Shared {
     pub(crate) stalls: Mutex<Vec<Weak<StallReport>>>,
     /// Has a further reference for each part of another crate that keeps the node from serving.
     pub(crate) impediments: Arc<()>,
+    pub(crate) wakefulness: pauses::Wakefulness,
     /// Members that an operation could not dial, and that have had no connection since.
     pub(crate) unreached: Mutex<Vec<path_faults::FailedDial>>,
     pub(crate) counters: CallCounters,

@@ -36,6 +36,7 @@ use crate::shared::mailboxes::{Mailboxes, UndecodableHook};
 use crate::shared::methods::Methods;
 use crate::shared::monitors::PendingMonitors;
 use crate::shared::node_queue::arrivals;
+use crate::shared::pauses::Wakefulness;
 use crate::shared::pending_replies::PendingReplies;
 use crate::shared::sessions::SessionTable;
 use crate::shared::supervisors::Supervisors;
@@ -180,6 +181,7 @@ pub(crate) fn start(start: NodeParts) -> Arc<Shared> {
         lifecycle: Arc::default(),
         stalls: Mutex::default(),
         impediments: Arc::default(),
+        wakefulness: Wakefulness::new(now()),
         unreached: Mutex::default(),
         supervisors: Supervisors::default(),
         choices,

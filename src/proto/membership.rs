@@ -591,9 +591,13 @@ impl Membership {
         self.table.live()
     }
 
+    /// Returns the delay of a timer from which the process counts as paused.
+    pub(crate) fn pause_threshold(&self) -> Duration {
+        self.params.probe_interval.mul_f64(PAUSE_THRESHOLD)
+    }
+
     fn was_paused(&self, now: Instant) -> bool {
-        let threshold = self.params.probe_interval.mul_f64(PAUSE_THRESHOLD);
-        self.poll_timeout().is_some_and(|due| now > due.max(self.running_at) + threshold)
+        self.poll_timeout().is_some_and(|due| now > due.max(self.running_at) + self.pause_threshold())
     }
 
     /// Returns the health score of this node. 0 is healthy.

@@ -59,6 +59,8 @@ mod partial_results;
 mod partitions;
 mod path_queues;
 mod paths;
+#[cfg(all(feature = "slow", unix))]
+mod pauses;
 mod reachability;
 mod registry;
 mod repeat;

@@ -89,6 +89,16 @@ columns! {
     shop_is_offline_for_15_minutes: Apart, shop_is_offline(secs(900));
     worker_is_offline_for_20_seconds: Apart, worker_is_offline(secs(20));
 
+    calling_and_subscribing_shop_pauses_for_3_seconds: Apart, shop_pauses(secs(3));
+    calling_and_subscribing_shop_pauses_for_12_seconds: Apart, shop_pauses(secs(12));
+    calling_and_subscribing_shop_pauses_for_60_seconds: Apart, shop_pauses(secs(60));
+    server_pauses_for_3_seconds: Apart, server_pauses(secs(3));
+    server_pauses_for_12_seconds: Apart, server_pauses(secs(12));
+    server_pauses_for_60_seconds: Apart, server_pauses(secs(60));
+    worker_pauses_for_3_seconds: Apart, worker_pauses(secs(3));
+    worker_pauses_for_12_seconds: Apart, worker_pauses(secs(12));
+    worker_pauses_for_60_seconds: Apart, worker_pauses(secs(60));
+
     pair_is_cut_both_ways: Apart, pair_is_cut(true);
     pair_is_cut_one_way: Apart, pair_is_cut(false);
     member_of_the_gate_is_cut_off: Apart, member_of_the_gate_is_cut_off();

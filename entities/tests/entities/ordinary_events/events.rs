@@ -134,6 +134,28 @@ pub(super) async fn worker_is_offline(site: &Site, time: Duration) -> Expected {
     Expected { disturbed: JOBS, repeated: JOBS, ..UNDISTURBED }
 }
 
+/// Holds the packets as the socket of a stopped process does. The timers continue, so `tests/it/pauses.rs` also stops a process.
+async fn pause(site: &Site, host: u8, time: Duration) {
+    site.world.network.freeze(ip(host));
+    sleep(time).await;
+    site.world.network.thaw(ip(host));
+}
+
+pub(super) async fn shop_pauses(site: &Site, time: Duration) -> Expected {
+    pause(site, SHOP, time).await;
+    OUTAGE
+}
+
+pub(super) async fn server_pauses(site: &Site, time: Duration) -> Expected {
+    pause(site, SERVERS[1], time).await;
+    if time < secs(5) { OUTAGE } else { CRASH }
+}
+
+pub(super) async fn worker_pauses(site: &Site, time: Duration) -> Expected {
+    pause(site, WORKER, time).await;
+    Expected { disturbed: JOBS, repeated: if time < secs(5) { &[] } else { JOBS }, ..UNDISTURBED }
+}
+
 /// The worker still reaches the server through the others.
 pub(super) async fn pair_is_cut(site: &Site, is_both_ways: bool) -> Expected {
     let network = &site.world.network;

@@ -242,6 +242,16 @@ impl MailboxAttempts {
         mut outcome: oneshot::Receiver<ReplyOutcome>,
     ) -> Result<Option<ReplyOutcome>, SendError> {
         let shared = &self.shared;
+        let peer = to.node().name();
+        if shared
+            .session(peer)
+            .is_some_and(|session| shared.may_be_lost(&session, (call.deadline - call.timeout).into_std()))
+        {
+            let waited = Box::pin(until(shared, Some(send_by), shared.outlast_pause(peer))).await;
+            waited
+                .ok_or_else(|| unsent(shared, peer, call.timeout))?
+                .map_err(|error| SendError::not_connected(peer, error))?;
+        }
         let remote = RemoteCall::new(call);
         let send = send(shared, to, message, Via::Remote(Some(&remote)), send_by, call.timeout);
         if let Some(early) = unless_replied(send, &mut outcome).await? {

@@ -47,6 +47,11 @@ impl StartedCall {
         let deadline = within_call(now + timeout);
         Self { timeout: deadline.saturating_duration_since(now), deadline, trace, is_idempotent: false }
     }
+
+    /// Returns the start without reading the clock again.
+    pub(super) fn began(&self) -> Instant {
+        self.deadline - self.timeout
+    }
 }
 
 /// Returns the time until a deadline, for the callee.
@@ -78,7 +83,7 @@ impl Request<'_> {
         by: Instant,
         queue: impl Fn(&Arc<Session>, Reservation) -> Result<T, RequestError>,
     ) -> Result<Sent<T>, Failure> {
-        let mut ready = ready_session(self.shared, target, self.method, &self.value);
+        let mut ready = ready_session(self.shared, target, self.method, &self.value, Instant::now());
         loop {
             let (session, room) = match ready.take() {
                 Some(ready) => ready,
@@ -119,9 +124,12 @@ pub(super) fn ready_session(
     target: &Target,
     method: &str,
     request: &EncodedValue,
+    now: Instant,
 ) -> Option<(Arc<Session>, Reservation)> {
     // If the session is closing, it rejects the request later. That saves a lock here.
-    let is_usable = |session: &Arc<Session>| check(shared, session, target, method, request).is_ok();
+    let is_usable = |session: &Arc<Session>| {
+        !shared.may_be_lost(session, now.into_std()) && check(shared, session, target, method, request).is_ok()
+    };
     let session = shared.session(target.name()).filter(is_usable)?;
     session.calls().buffers().try_reserve(request.body.len()).map(|room| (session, room))
 }
@@ -144,6 +152,7 @@ async fn resolve(
     let size = request.body.len();
     let name = target.name();
     loop {
+        shared.outlast_pause(name).await.map_err(|error| SendError::not_connected(name, error))?;
         let session = match shared.open_session(name) {
             Some(session) => session,
             None => {

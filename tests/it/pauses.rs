@@ -1,0 +1,112 @@
+//! A caller in a process of its own, which is stopped as in a debugger.
+
+use std::io::Write;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use distribute::{Cookie, Group, Method, Node, NodeName, ReplyTo};
+use futures_util::future::join_all;
+use kit::process::Process;
+use kit::{secs, until, within};
+use tokio::io::{AsyncBufReadExt, BufReader};
+use tokio::sync::mpsc;
+use tokio::task::block_in_place;
+use tokio::time::sleep;
+
+/// Variable with the cookie and the server of the child, one in each line.
+const OPTIONS: &str = "PAUSES_TEST_CALLER";
+
+const KINDS: [&str; 5] = ["direct", "group", "stream", "cast", "mailbox"];
+
+const NOTE: Method<String, ()> = Method::new("note");
+const LIST: Method<String, ()> = Method::new("list");
+const REPORT: Method<Result<(), String>, ()> = Method::new("report");
+const SERVERS: Group<()> = Group::new("servers");
+const MAILBOXES: Group<(String, ReplyTo<()>)> = Group::new("mailboxes");
+
+async fn call(node: &Node, server: &NodeName, kind: &str) -> Result<(), distribute::Error> {
+    let request = kind.to_owned();
+    let limit = secs(60);
+    match kind {
+        "direct" => node.call(server, NOTE, request).timeout(limit).await?,
+        "group" => node.call(SERVERS, NOTE, request).timeout(limit).await?,
+        "stream" => node.call_stream(server, LIST, request).timeout(limit).await?.next().await.unwrap()?,
+        "cast" => node.call(server, NOTE, request).timeout(limit).cast().await?,
+        _ => node.groups().members(MAILBOXES)[0].call(|reply_to| (request, reply_to)).timeout(limit).await?,
+    }
+    Ok(())
+}
+
+/// Entry point of the child process, not a test of its own. Each line of its input is the kind of a call.
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn child() {
+    let Ok(options) = std::env::var(OPTIONS) else { return };
+    let (cookie, server) = options.split_once('\n').unwrap();
+    let server: NodeName = server.parse().unwrap();
+    let node = Node::member("caller@127.0.0.1:0", Cookie::load(cookie).unwrap()).join(&server).start().await.unwrap();
+    node.ready().await.unwrap();
+    println!("\nnode {}", node.name());
+    let mut lines = BufReader::new(tokio::io::stdin()).lines();
+    while let Some(kind) = lines.next_line().await.unwrap() {
+        let result = call(&node, &server, &kind).await.map_err(|error| format!("{kind}: {error:?}"));
+        node.call(&server, REPORT, result).retry(distribute::Retry::new().attempts(20)).idempotent().await.unwrap();
+    }
+}
+
+/// The request is in the pipe before the process continues, so the call competes with the tasks of the node.
+async fn first_call_after(pause: Duration, kind: &str) {
+    let directory = tempfile::tempdir().unwrap();
+    let cookie = directory.path().join("cookie");
+    let server = Node::member("server@127.0.0.1:0", Cookie::load_or_generate(&cookie).unwrap()).start().await.unwrap();
+    let runs = Arc::new(Mutex::new(0));
+    let count = {
+        let runs = runs.clone();
+        move || *runs.lock().unwrap() += 1
+    };
+    let note = count.clone();
+    server.handle_inline(NOTE, move |_| note()).unwrap().join(SERVERS).unwrap();
+    let note = count.clone();
+    server
+        .handle_stream(LIST, move |_, mut items| {
+            note();
+            async move { _ = items.send(()).await }
+        })
+        .unwrap();
+    let mut mailbox = server.mailbox::<(String, ReplyTo<()>)>();
+    server.groups().join(MAILBOXES, &mailbox).unwrap();
+    tokio::spawn(async move {
+        while let Some((_, reply_to)) = mailbox.recv().await {
+            count();
+            let _ = reply_to.reply(()).await;
+        }
+    });
+    let (sender, mut reports) = mpsc::unbounded_channel();
+    server.handle_inline(REPORT, move |result| sender.send(result).unwrap()).unwrap();
+
+    let options = format!("{}\n{}", cookie.display(), server.name());
+    let caller = block_in_place(|| Process::start("pauses::child", OPTIONS, options));
+    let request = || writeln!(caller.child.stdin.as_ref().unwrap(), "{kind}").unwrap();
+    request();
+    assert_eq!(within(secs(120), reports.recv()).await, Some(Ok(())));
+    block_in_place(|| caller.stop());
+    request();
+    sleep(pause).await;
+    caller.resume();
+    assert_eq!(within(secs(120), reports.recv()).await, Some(Ok(())), "{pause:?}");
+    until("both calls have run", || *runs.lock().unwrap() >= 2).await;
+    assert_eq!(*runs.lock().unwrap(), 2, "{kind}, {pause:?}");
+}
+
+async fn check(pauses: &[u64]) {
+    join_all(pauses.iter().flat_map(|pause| KINDS.map(|kind| first_call_after(secs(*pause), kind)))).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn first_call_after_a_pause_runs_once() {
+    check(&[3, 12, 12]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn first_call_after_a_long_pause_runs_once() {
+    check(&[6, 9, 20, 60]).await;
+}
