@@ -2,6 +2,7 @@
 
 #[cfg(feature = "slow")]
 mod healthy;
+mod keys;
 #[cfg(feature = "slow")]
 mod undecodable;
 

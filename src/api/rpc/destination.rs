@@ -55,8 +55,10 @@ use crate::proto::rendezvous::Key;
 ///
 /// The call goes to the first member in that order, and fails over to the next one. It skips members that are suspected,
 /// have a stalled path, or keep being unavailable. Callers can disagree about that, so two members may serve a key at the
-/// same time. A member keeps its keys if its handlers fail or hang.
-/// The time for the choice grows with the size of the group. Only the caller needs version 0.1.5.
+/// same time.
+///
+/// A member also loses the keys of a method if calls with three different keys time out, panic or are rejected there, and none gets a
+/// response. An `Err` counts as a response. The keys return within about 30 s after the member has recovered. The time for the choice grows with the size of the group. Only the caller needs version 0.1.5.
 ///
 /// ## Zones
 /// A caller with a [zone](crate::node::NodeBuilder::zone) sends its calls, casts and streams to the members in that

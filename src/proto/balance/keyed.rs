@@ -4,9 +4,53 @@ use std::cmp::Reverse;
 use std::hash::Hash;
 use std::time::Instant;
 
-use super::{Balancer, Rank, Standing};
+use super::ejection::Ejection;
+use super::{Balancer, MethodKey, Outcome, Rank, Standing, Ticket};
 use crate::id::NodeId;
 use crate::proto::rendezvous::Key;
+
+/// Number of different keys whose failures show that their member is the cause.
+const FAILING_KEYS: usize = 3;
+
+/// The part of a [`Ticket`] for a call with a key.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct KeyedCall {
+    digest: u32,
+    is_probe: bool,
+}
+
+/// Failures of the keys of one method on one member.
+#[derive(Debug, Default)]
+pub(super) struct FailingKeys {
+    responded: Option<Instant>,
+    /// Digests of the keys whose calls have started and failed since that response.
+    digests: Vec<u32>,
+    ejection: Ejection,
+}
+
+impl FailingKeys {
+    #[inline]
+    pub(super) fn end(&mut self, ticket: Ticket, outcome: Outcome, now: Instant) {
+        match (outcome, ticket.keyed) {
+            (Outcome::Succeeded | Outcome::Erred, _) => {
+                self.responded = Some(now);
+                if !self.digests.is_empty() || ticket.keyed.is_some() {
+                    self.digests.clear();
+                    self.ejection.on_success(ticket.start);
+                }
+            }
+            (Outcome::Failed | Outcome::Panicked, Some(call)) if self.responded <= Some(ticket.start) => {
+                if self.digests.len() < FAILING_KEYS && !self.digests.contains(&call.digest) {
+                    self.digests.push(call.digest);
+                }
+                if self.digests.len() == FAILING_KEYS {
+                    self.ejection.on_failure(ticket.start, call.is_probe, now);
+                }
+            }
+            _ => {}
+        }
+    }
+}
 
 /// Place of a member in the order of a key. Only the name decides among nodes, so a restarted one gets its keys back.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -25,12 +69,20 @@ impl Place {
 }
 
 impl<K: Clone + Eq + Hash> Balancer<K> {
-    /// Selects the first member that responds. A relay or a single failure concerns only this caller, so it moves no key. Nor
-    /// does the ejection of a method, because one slow key would move all other keys of its member.
+    /// Adds the key to a call that has just [started](Self::start).
+    pub(crate) fn add_key(&mut self, member: &K, ticket: &mut Ticket, key: Key) {
+        let Some(member) = self.members.get_mut(member) else { return };
+        let is_probe = member.method(ticket.method, ticket.start).keys.ejection.start_probe(ticket.start);
+        ticket.keyed = Some(KeyedCall { digest: key.weight() as u32, is_probe });
+    }
+
+    /// Selects the first member that responds. A relay or a single failure concerns only this caller, so it moves no key. A
+    /// method loses its keys only if several fail, because one slow key would otherwise move all others.
     pub(crate) fn select_first<'a>(
         &self,
         members: impl Iterator<Item = (Place, &'a K)>,
         standing: impl Fn(&K) -> Standing,
+        method: MethodKey,
         now: Instant,
     ) -> Option<&'a K> {
         let mut best: Option<((bool, Place), &K)> = None;
@@ -40,7 +92,11 @@ impl<K: Clone + Eq + Hash> Balancer<K> {
             if !is_better(false) {
                 continue;
             }
-            let is_ejected = self.members.get(member).is_some_and(|member| member.ejection.rank(now) == Rank::Bad);
+            let is_ejected = self.members.get(member).is_some_and(|member| {
+                let of_method = member.methods.iter().find(|it| it.key == method);
+                member.ejection.rank(now) == Rank::Bad
+                    || of_method.is_some_and(|it| it.keys.ejection.rank(now) != Rank::Good)
+            });
             let is_bad = is_ejected || standing(member).is_doubtful;
             if is_better(is_bad) {
                 best = Some(((is_bad, place), member));
@@ -62,6 +118,35 @@ mod tests {
     fn owner(key: &str, nodes: &[NodeId]) -> usize {
         let key = Key::new(key);
         (0..nodes.len()).min_by_key(|at| Place::new(key, &nodes[*at], None)).unwrap()
+    }
+
+    /// Ends calls on the first of two members, and returns whether that one keeps its keys.
+    fn keeps_keys(calls: &[(&str, Outcome)]) -> bool {
+        let nodes = nodes(2, 1);
+        let first = &nodes[owner("other", &nodes)];
+        let method = MethodKey::of("method");
+        let mut balancer = Balancer::default();
+        let mut now = Instant::now();
+        for (key, outcome) in calls {
+            let mut ticket = balancer.start(first, method, super::super::Kind::Unary, now);
+            balancer.add_key(first, &mut ticket, Key::new(key));
+            now += std::time::Duration::from_secs(if *outcome == Outcome::TimedOut { 5 } else { 0 });
+            balancer.end(first, ticket, *outcome, now);
+        }
+        let places = nodes.iter().map(|node| (Place::new(Key::new("other"), node, None), node));
+        balancer.select_first(places, |_| Standing::default(), method, now) == Some(first)
+    }
+
+    #[test]
+    fn keys_move_after_failures_of_three_keys_without_a_response() {
+        for failure in [Outcome::TimedOut, Outcome::Panicked, Outcome::Failed] {
+            let [a, b, c] = ["a", "b", "c"].map(|key| (key, failure));
+            assert!(keeps_keys(&[a, b, a, b, a]));
+            assert!(!keeps_keys(&[a, b, c]));
+            assert!(keeps_keys(&[a, b, ("d", Outcome::Succeeded), c]));
+            assert!(keeps_keys(&[a, b, c, ("d", Outcome::Erred)]));
+        }
+        assert!(keeps_keys(&["a", "b", "c"].map(|key| (key, Outcome::Erred))));
     }
 
     #[test]

@@ -293,7 +293,10 @@ impl<'a, C: Callees> Attempts<'a, C> {
         if prospect.is_some_and(|prospect| !lock(&shared.retry_budget).try_start(prospect, now.into_std())) {
             return None;
         }
-        let ticket = balancer.start(&callee, plan.method, plan.kind, now.into_std());
+        let mut ticket = balancer.start(&callee, plan.method, plan.kind, now.into_std());
+        if let Some(key) = self.callees.key() {
+            balancer.add_key(&callee, &mut ticket, key);
+        }
         drop(balancer);
         if let Some(from) = excluded.last().map(C::node) {
             let destination = self.callees.name();
@@ -320,7 +323,7 @@ impl<'a, C: Callees> Attempts<'a, C> {
                 racing.push((attempt, reaching));
             }
             let now = Instant::now();
-            let patience = racing.last()?.0.patience(self.plan, self.callees.has_key());
+            let patience = racing.last()?.0.patience(self.plan, self.callees.key().is_some());
             let patience = patience.min(self.half_time(now) - now).max(MIN_PATIENCE);
             let until = self.start_by.min(now + patience);
             let ended = first_ready(&mut racing);

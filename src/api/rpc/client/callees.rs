@@ -24,7 +24,7 @@ pub(super) trait Callees {
 
     fn name(&self) -> &str;
 
-    fn has_key(&self) -> bool;
+    fn key(&self) -> Option<Key>;
 
     /// Returns a callee that was not tried, and the number of all callees.
     fn select(
@@ -52,8 +52,8 @@ impl Callees for Route {
         self.name()
     }
 
-    fn has_key(&self) -> bool {
-        matches!(self, Self::Keyed(..))
+    fn key(&self) -> Option<Key> {
+        if let Self::Keyed(_, key) = self { Some(*key) } else { None }
     }
 
     fn select(
@@ -77,7 +77,7 @@ impl Callees for Route {
                 let now = now.into_std();
                 let nodes = group.nodes.iter().filter(|(node, _)| !tried.contains(node));
                 let places = nodes.map(|(node, _)| (Place::new(*key, node, None), node));
-                let selected = balancer.select_first(places, |node| shared.standing(node, now), now);
+                let selected = balancer.select_first(places, |node| shared.standing(node, now), method.0, now);
                 Some((selected?.clone(), group.nodes.len()))
             }
             Self::Group(group) => {
@@ -122,8 +122,8 @@ impl Callees for Members<'_> {
         self.group
     }
 
-    fn has_key(&self) -> bool {
-        self.key.is_some()
+    fn key(&self) -> Option<Key> {
+        self.key
     }
 
     fn select(
@@ -145,6 +145,6 @@ impl Callees for Members<'_> {
         let members = members.filter(|member| !tried.contains(member) && !is_unreached(member.node()));
         let places = members.map(|member| (Place::new(key, member.node(), Some(member.serial())), member));
         let standing = |member: &MailboxId| shared.standing(member.node(), now);
-        Some((balancer.select_first(places, standing, now)?.clone(), group.members.len()))
+        Some((balancer.select_first(places, standing, method.0, now)?.clone(), group.members.len()))
     }
 }
