@@ -222,6 +222,10 @@ impl<'a> Attempts<'a> {
         loop {
             let now = self.now;
             let obstacle = match router.route(self.client.key.shard(), self.is_idempotent, now) {
+                // The call would have an unknown effect if the host has crashed.
+                Ok(route) if !self.is_idempotent && router.is_silent(route.node(), now) => {
+                    Obstacle::Wait(format!("host {} does not respond", route.node().name()))
+                }
                 Ok(route) if route.is_connected() => return Ok(route),
                 Ok(route) => match Box::pin(router.connect(&route, self.last_start())).await {
                     Ok(()) => {

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use distribute::__companion::{has_ended, round_trip, silence};
+use distribute::__companion::{has_ended, is_silent, round_trip, silence};
 use distribute::error::{CallError, ConnectError, SendError};
 use distribute::membership::Membership;
 use distribute::node::WeakNode;
@@ -178,6 +178,11 @@ impl Router {
     /// Returns whether a host has acknowledged a packet within this time.
     pub(crate) fn is_responsive(&self, host: &NodeId, time: Duration) -> bool {
         self.node.upgrade().and_then(|node| silence(&node, host)).is_some_and(|silence| silence < time)
+    }
+
+    /// Returns whether a host acknowledges none of the packets that this node has sent to it.
+    pub(crate) fn is_silent(&self, host: &NodeId, now: Instant) -> bool {
+        self.node.upgrade().is_some_and(|node| is_silent(&node, host, now))
     }
 
     /// Returns whether a host is the working owner of a shard according to the last table, however old that is.

@@ -145,6 +145,13 @@ impl Connection {
         }
     }
 
+    /// Returns whether data has waited for the time of [`Grade::Silent`] without any acknowledgement.
+    pub(crate) fn is_silent(&self, now: Instant) -> bool {
+        let Some(since) = lock(&self.congestion.acks).silent_since() else { return false };
+        // Reading the round trip takes the lock of QUIC.
+        since + Grade::Silent.after(Duration::ZERO) <= now && since + Grade::Silent.after(self.path().rtt) <= now
+    }
+
     /// Returns whether the path has lost all or most of the data for the time of [`Grade::Failed`].
     pub(crate) fn has_failed(&self, now: Instant) -> bool {
         let rtt = self.path().rtt;

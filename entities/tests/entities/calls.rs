@@ -430,3 +430,22 @@ async fn statistics_reach_other_nodes_and_the_recorder() {
     }
     assert!(Entities::<Log>::new(&cluster.seed).stats().is_none());
 }
+
+#[tokio::test(start_paused = true)]
+async fn writes_wait_for_the_successor_of_a_silent_host() {
+    let cluster = Cluster::new().await;
+    let mut hosts = cluster.hosts(3).await;
+    let host = hosts.remove(1);
+    let key = cluster.key_on(host.node.name()).await;
+    cluster.logs.get(&key).append(0).await.unwrap();
+    cluster.network.freeze(host.ip);
+    host.store.set_faults(|_| Some(Fault::Hang));
+    let mut writes = Vec::new();
+    for number in 1..=100 {
+        writes.push(tokio::spawn(cluster.logs.get(&key).append(number).timeout(secs(20)).into_future()));
+        sleep(millis(50)).await;
+    }
+    for write in writes.drain(10..) {
+        write.await.unwrap().unwrap();
+    }
+}

@@ -185,6 +185,13 @@ pub fn silence(node: &Node, peer: &NodeId) -> Option<Duration> {
     node.shared().silence(peer)
 }
 
+/// Returns whether the connection to a peer has the grade [`Grade::Silent`].
+#[doc(hidden)]
+pub fn is_silent(node: &Node, peer: &NodeId, now: tokio::time::Instant) -> bool {
+    let connection = node.shared().session(peer.name()).and_then(|session| session.connection());
+    connection.is_some_and(|connection| connection.transport().is_silent(now.into_std()))
+}
+
 /// Returns the time without an acknowledgement after which a peer has a grade.
 #[doc(hidden)]
 pub fn response_time(node: &Node, peer: &NodeId, grade: Grade) -> Duration {
