@@ -78,6 +78,12 @@ impl NodeTask {
             }
             return self.handle_fallback(Input::FailureConfirmed { peer, relay });
         }
+        if driver.connection.is_relayed()
+            && let Some((endpoint, session)) = self.shared.endpoint().zip(self.shared.session(relay.name()))
+            && endpoint.relayed_socket().offer(driver.connection.address(), relay.name(), session.rtt())
+        {
+            return self.handle_fallback(Input::FailureConfirmed { peer, relay });
+        }
         // The clock does not watch a connection that carries only probes.
         driver.on_write();
     }

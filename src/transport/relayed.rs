@@ -88,8 +88,12 @@ struct State {
 struct Route {
     relay: Option<NodeName>,
     selected_at: Option<Instant>,
-    /// Number of times that it has tried a nearer relay.
+    /// Number of times in a row that it has tried a nearer relay in vain.
     returns: u32,
+    /// Whether the selected relay is such a try.
+    has_returned: bool,
+    /// A nearer relay that has reported that it reaches the peer.
+    offered: Option<NodeName>,
     /// Time at which the last acknowledgement from the peer was due.
     acknowledged: Option<Instant>,
     /// Notified by each packet in the name of the peer.
@@ -171,6 +175,18 @@ impl RelayedSocket {
         let (state, peer) = (lock(&self.state), peer_at(address));
         let any = || state.relays_by_peer.get(&peer)?.first();
         state.routes.get(&peer).and_then(|route| route.relay.as_ref()).or_else(any).cloned()
+    }
+
+    /// Lets the route to a virtual address try a relay that has delivered none of its packets. Returns false unless that relay
+    /// is much nearer than the selected one.
+    pub(crate) fn offer(&self, address: SocketAddr, relay: &NodeName, rtt: Duration) -> bool {
+        let State { routes, relays, .. } = &mut *lock(&self.state);
+        let Some(route) = routes.get_mut(&peer_at(address)) else { return false };
+        let selected =
+            route.relay.as_ref().filter(|selected| *selected != relay).and_then(|selected| relays.get(selected));
+        let is_near = selected.is_some_and(|selected| is_much_nearer(rtt, selected.rtt));
+        route.offered = is_near.then(|| relay.clone());
+        is_near
     }
 
     /// Selects the relay of a relayed connection, until the connection ends.
@@ -320,11 +336,15 @@ impl State {
             let delay = RETURN_DELAY * 2u32.saturating_pow(route.returns);
             if route.selected_at.is_some_and(|at| now.saturating_duration_since(at) >= delay) {
                 route.selected_at = Some(now);
+                if std::mem::take(&mut route.has_returned) {
+                    route.returns = 0;
+                }
                 self.return_to_near_relay(peer);
             }
             return;
         }
         route.selected_at = Some(now);
+        route.has_returned = false;
         let previous = route.relay.take();
         let active = self.relays_by_peer.get(&peer).into_iter().flatten().filter(|name| is_active(name));
         let selected = match previous.filter(|_| has_lost) {
@@ -335,20 +355,29 @@ impl State {
         route.relay = selected.cloned();
     }
 
-    /// Gives a relay one try for each time that it has delivered packets of the peer.
+    /// Gives a relay one try for each time that it has delivered packets of the peer, or was offered.
     fn return_to_near_relay(&mut self, peer: ShortId) {
-        let Some(Route { relay: Some(selected), returns, .. }) = self.routes.get_mut(&peer) else { return };
+        let Some(Route { relay: Some(selected), returns, has_returned, offered, .. }) = self.routes.get_mut(&peer)
+        else {
+            return;
+        };
         let Some(present) = self.relays.get(selected).map(|relay| relay.rtt) else { return };
         for (name, relay) in &mut self.relays {
-            let is_near = relay.rtt + relay.rtt.max(MIN_SAVING) <= present;
-            if is_near && !relay.connection.is_closed() && relay.peers.get_mut(&peer).and_then(Option::take).is_some() {
+            let is_usable = is_much_nearer(relay.rtt, present) && !relay.connection.is_closed();
+            let Some(heard) = relay.peers.get_mut(&peer).filter(|_| is_usable) else { continue };
+            if heard.take().is_some() || offered.take_if(|offered| offered == name).is_some() {
                 tracing::debug!(target: "distribute::connection", from = %selected, to = %name, "returning to a nearer relay");
                 *selected = name.clone();
                 *returns += 1;
+                *has_returned = true;
                 return;
             }
         }
     }
+}
+
+fn is_much_nearer(rtt: Duration, present: Duration) -> bool {
+    rtt + rtt.max(MIN_SAVING) <= present
 }
 
 fn is_recent(time: Option<Instant>, now: Instant) -> bool {

@@ -141,3 +141,35 @@ async fn cut_fails_calls_without_the_switch() {
     assert!(matches!(nodes[1].connect(nodes[2].name()).await, Err(ConnectError::Timeout(_))));
     assert_eq!(nodes[0].stats().relay.members, 0);
 }
+
+/// The hosts 1 to 3 are in one site, and the others overseas.
+#[tokio::test(start_paused = true)]
+#[cfg(feature = "slow")]
+async fn cut_pair_returns_to_its_near_relay_after_each_restart() {
+    for seed in seeds(1..3) {
+        let world = world(seed);
+        for (near, far) in (1..=3).flat_map(|near| (4..=5).map(move |far| (near, far))) {
+            let overseas = Conditions::default().latency(millis(75));
+            world.network.set_conditions_between(ip(near), ip(far), overseas.clone());
+            world.network.set_conditions_between(ip(far), ip(near), overseas);
+        }
+        let mut nodes = serve(world.cluster(5).await);
+        let mut relay = nodes.remove(2);
+        let [a, b] = [&nodes[0], &nodes[1]];
+        cut(&world, &[(1, 2), (2, 1)]);
+        keep_calling(a, b, 1, secs(30)).await;
+        for (is_killed, absence) in [(false, 1), (true, 1), (false, 30), (true, 30), (false, 1), (false, 1)] {
+            assert!(call(a, b, 1).await < millis(20));
+            match is_killed {
+                true => world.network.kill(ip(3)),
+                false => relay.shutdown().await,
+            }
+            // A kill of the only relay in use can end the session.
+            let _ = a.call(b.name(), ECHO, vec![7].into()).await;
+            sleep(secs(absence)).await;
+            relay = world.builder_named(relay.name().as_str(), ip(3)).join(a.name()).start().await.unwrap();
+            keep_calling(a, b, 1, secs(120)).await;
+        }
+        assert!(call(a, b, 1).await < millis(20));
+    }
+}

@@ -39,9 +39,22 @@ impl Membership {
     /// Asks some relays whether they reach a member. Each ack causes [`Output::Reached`]. Consecutive values of `round`
     /// select different relays.
     pub(crate) fn search(&mut self, member: &NodeName, round: usize, now: Instant) {
+        self.ask_helpers(member, self.select_helpers(member, round), now);
+    }
+
+    /// Asks the nearest relay about a relayed member, if it would halve the round trip to a member at the same distance from it.
+    pub(crate) fn search_nearer(&mut self, member: &NodeName, now: Instant) {
+        let rtt = |slot| self.peer(slot).map(|peer| peer.path.rtt);
+        let Some(present) = self.table.by_name(member).and_then(rtt) else { return };
+        let relays = self.direct_relays_for(member).into_iter().filter_map(|relay| self.table.by_id(relay));
+        let nearer = relays.filter(|relay| rtt(*relay).is_some_and(|rtt| 4 * rtt <= present));
+        let nearest = nearer.min_by_key(|relay| rtt(*relay));
+        self.ask_helpers(member, Vec::from_iter(nearest), now);
+    }
+
+    fn ask_helpers(&mut self, member: &NodeName, helpers: Vec<Slot>, now: Instant) {
         self.searches.rounds.retain(|round| now < round.expires);
         let Some(target) = self.table.by_name(member) else { return };
-        let helpers = self.select_helpers(member, round);
         if helpers.is_empty() || self.searches.rounds.len() == MAX_ROUNDS {
             return;
         }

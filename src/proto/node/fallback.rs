@@ -5,7 +5,8 @@
 //! 3. Both nodes connect to these relays, with the requests of [`callback`].
 //! 4. An existing connection takes a detour through them, which keeps its session. Otherwise, and if the failure lasts, this
 //!    node dials the peer through them.
-//! 5. Direct dials continue, and the first successful one replaces the relayed connection.
+//! 5. Direct dials continue, and the first successful one replaces the relayed connection. Meanwhile this node looks for a much
+//!    nearer relay, because one may have restarted.
 
 use std::collections::{BTreeSet, HashMap};
 use std::time::{Duration, Instant};
@@ -113,6 +114,7 @@ impl Node {
             self.search_if_needed(&peer, now);
         }
         for peer in self.fallback.redials.take_due(now) {
+            self.membership.search_nearer(&peer, now);
             self.redial(peer, now);
         }
     }
