@@ -205,7 +205,7 @@ pub(crate) async fn drain(
     };
     output.line(&json!({ "node": node, "running": running }), |_| match running {
         0 => format!("{node} is drained and can be stopped"),
-        running => format!("{node} is drained, but {running} handlers still run"),
+        running => format!("{node} is drained, but {running} handlers or jobs have not ended in time"),
     })?;
     if running == 0 { Ok(()) } else { Err(Failure::Reported) }
 }

@@ -223,9 +223,9 @@ one, distribute the new cookie yourself.
 out of service and to replace the cookie.";
 
 pub(crate) const DRAIN: &str = "\
-The process keeps running, so stop it afterwards. The exit status is 1 if handlers still run after
---wait. For an outbound-only node, the member to which the tool connects needs `Config::management`
-too.
+The process keeps running, so stop it afterwards. The exit status is 1 if handlers or jobs have
+not ended after --wait. For an outbound-only node, the member to which the tool connects needs
+`Config::management` too.
 
 The command refuses a voter without which the replicated store has no quorum, unless it is the only
 one. Drained voters count as absent.

@@ -8,6 +8,7 @@ mod schedule;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use tokio::time::timeout_at;
@@ -28,11 +29,13 @@ use crate::util::trees::IntoTree;
 const ACTOR_END_TIMEOUT: Duration = Duration::from_millis(100);
 
 impl Shared {
-    /// Runs all phases that leave the actors and the connections running. Returns the number of handlers and actors that
-    /// have not finished in time.
+    /// Runs all phases that leave the actors and the connections running. Returns the number of handlers, actors and jobs
+    /// that have not finished in time.
     pub(crate) async fn drain(self: &Arc<Self>, hooks: impl Future<Output = ()>, deadline: Instant) -> usize {
         // An earlier deadline would cut the phases of a running shutdown short.
         let deadline = self.lifecycle.shutdown().map_or(deadline, |shutdown| shutdown.deadline);
+        self.lifecycle.drains.send_modify(|latest| *latest = deadline.max(*latest));
+        let _running = self.lifecycle.drains.subscribe();
         let mut schedule = Schedule::new(now(), deadline, self.config.shutdown_timeout);
         self.prepare(hooks, deadline).await;
         self.stop_taking_work().await;
@@ -42,7 +45,16 @@ impl Shared {
         if !self.lifecycle.is_shutting_down() {
             self.hand_over(schedule).await;
         }
-        running
+        let cut = self.lifecycle.cut_handlers.load(Ordering::Relaxed);
+        running.max(cut) + self.lifecycle.unfinished_jobs.load(Ordering::Relaxed)
+    }
+
+    /// Waits for the running drains, unless a shutdown has begun. The limit is for a drain whose future is no longer polled.
+    pub(crate) async fn drains_ended(&self) {
+        if !self.lifecycle.is_shutting_down() {
+            let limit = *self.lifecycle.drains.borrow() + 2 * self.config.shutdown_timeout;
+            self.wait_until(limit, self.lifecycle.drains.closed()).await;
+        }
     }
 
     /// Waits for the shutdown. The first call starts it with `task`, which must call [`run_shutdown`](Self::run_shutdown).
@@ -71,7 +83,7 @@ impl Shared {
         let finished = async {
             tokio::select! {
                 biased;
-                _ = self.finish_work(finish_by) => {}
+                cut = self.finish_work(finish_by) => self.lifecycle.cut_handlers.store(cut, Ordering::Relaxed),
                 // The process may be about to exit, so the saves of the later phases are more urgent.
                 () = shutdown.callers.closed() => {}
             }

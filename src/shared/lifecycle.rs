@@ -1,7 +1,7 @@
 //! Phases of a node from its start to the end of its task, and the work for which each phase waits.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
@@ -47,6 +47,12 @@ pub(crate) struct Lifecycle {
     shutdown: OnceLock<Shutdown>,
     /// Each drain has a receiver while it hands over.
     pub(crate) hand_overs: watch::Sender<()>,
+    /// Each running drain has a receiver. The value is the latest of their deadlines.
+    pub(crate) drains: watch::Sender<Instant>,
+    /// Number of the handlers and actors for which the shutdown has not waited.
+    pub(crate) cut_handlers: AtomicUsize,
+    /// Number of the [`Job`]s that run, or that the stop of the node has cut.
+    pub(crate) unfinished_jobs: AtomicUsize,
     is_reopened: AtomicBool,
     failure: OnceLock<Failure>,
 }
@@ -80,6 +86,9 @@ impl Default for Lifecycle {
             next_duty: AtomicU64::new(0),
             shutdown: OnceLock::new(),
             hand_overs: watch::Sender::default(),
+            drains: watch::Sender::new(now()),
+            cut_handlers: AtomicUsize::new(0),
+            unfinished_jobs: AtomicUsize::new(0),
             is_reopened: AtomicBool::new(false),
             failure: OnceLock::new(),
         }
@@ -185,6 +194,35 @@ impl Duty {
     /// Waits until the node is in this phase or in a later one.
     pub async fn reached(&self, phase: Phase) {
         self.lifecycle.reached(phase).await;
+    }
+
+    /// Counts a part of this duty for the result of a drain.
+    pub fn start_job(&self) -> Job {
+        self.lifecycle.unfinished_jobs.fetch_add(1, Ordering::Relaxed);
+        Job { lifecycle: self.lifecycle.clone(), is_finished: false }
+    }
+}
+
+/// Work that stays in the result of a drain if a stopping node drops it before its end.
+#[doc(hidden)]
+#[derive(Debug)]
+pub struct Job {
+    lifecycle: Arc<Lifecycle>,
+    is_finished: bool,
+}
+
+impl Job {
+    /// Marks the end of the work.
+    pub fn finish(mut self) {
+        self.is_finished = true;
+    }
+}
+
+impl Drop for Job {
+    fn drop(&mut self) {
+        if self.is_finished || !self.lifecycle.has_reached(Phase::Prepare) {
+            self.lifecycle.unfinished_jobs.fetch_sub(1, Ordering::Relaxed);
+        }
     }
 }
 

@@ -547,3 +547,47 @@ async fn flush_includes_the_running_save_of_a_timer() {
         assert_eq!(queues.stats(RESULTS).await.unwrap().retained, 1, "{save_time} ms");
     }
 }
+
+/// Starts a drain of 70 s beside jobs and a handler, and a shutdown a second later. Returns the result of the drain, the number of
+/// finished jobs, and the duration of the shutdown in seconds.
+async fn shut_down_during_a_drain(work: u64, timeout: Option<u64>, is_dropped: bool) -> (usize, usize, u64) {
+    use distribute_entities::{Queue, Queues};
+
+    const JOBS: Queue<u64> = Queue::new("test.long");
+    const WAIT: Method<u64, ()> = Method::new("wait");
+    let cluster = Cluster::new().await;
+    let queues = Queues::new(&cluster.seed);
+    queues.host(cluster.store.clone()).await.unwrap();
+    let node = cluster.node(1).await;
+    let (finish, finished) = mpsc::unbounded_channel();
+    let consumer = Queues::new(&node).consumer(JOBS, "worker");
+    tokio::spawn(consumer.run(async move |_| {
+        sleep(secs(work)).await;
+        finish.send(())
+    }));
+    node.handle(WAIT, |time| sleep(secs(time))).unwrap();
+    for key in 0..3 {
+        queues.send(JOBS, key, &key).await.unwrap();
+    }
+    tokio::spawn(cluster.seed.call(node.name(), WAIT, work).timeout(secs(200)).into_future());
+    sleep(secs(1)).await;
+    let drain = tokio::spawn(node.drain().timeout(secs(70)).into_future());
+    sleep(secs(1)).await;
+    let began = Instant::now();
+    let shutdown = timeout.map_or_else(|| node.shutdown(), |timeout| node.shutdown().timeout(secs(timeout)));
+    let limit = if is_dropped { secs(1) } else { secs(200) };
+    let _ = tokio::time::timeout(limit, shutdown).await;
+    node.stopped().await.unwrap();
+    (drain.await.unwrap(), finished.len(), began.elapsed().as_secs())
+}
+
+#[tokio::test(start_paused = true)]
+async fn shutdown_waits_for_a_running_drain_unless_it_has_a_timeout() {
+    for is_dropped in [false, true] {
+        assert_eq!(shut_down_during_a_drain(60, None, is_dropped).await, (0, 3, 58));
+    }
+    let (cut, finished, time) = shut_down_during_a_drain(60, Some(5), false).await;
+    assert!((cut, finished) == (4, 0) && time <= 13, "{cut} {finished} {time}");
+    let (cut, finished, time) = shut_down_during_a_drain(150, None, false).await;
+    assert!((cut, finished) == (4, 0) && (69..90).contains(&time), "{cut} {finished} {time}");
+}

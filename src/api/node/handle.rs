@@ -214,6 +214,9 @@ impl Node {
     /// A node has one shutdown. The first call sets its deadline, and later calls only wait for it, regardless of their
     /// timeouts. That also applies to a [`drain`](Self::drain) that starts during the shutdown.
     ///
+    /// If a drain is already running, a shutdown without a timeout of its own first waits for that drain, and then gets its usual
+    /// time. A shutdown with a timeout cuts the drain.
+    ///
     /// The first two phases share the timeout of the operation, which by default is `shutdown_timeout`. The node
     /// accepts calls until phase 2, so that phase always gets `shutdown_timeout`, or the whole timeout if that is
     /// shorter.
@@ -260,11 +263,22 @@ impl Node {
     /// waits for it, phase 2 does not wait for running handlers. All hooks and all other phases still run.
     pub fn shutdown(&self) -> Operation<()> {
         let node = self.clone();
-        Operation::new(self.guard.shared.config.shutdown_timeout, move |timeout| async move {
+        Operation::with_choice(self.guard.shared.config.shutdown_timeout, move |timeout, has_own_timeout| async move {
             let Guard { shared, hooks, .. } = &*node.guard;
-            let deadline = now() + timeout;
             let _exempt = shared.mailboxes.exempt_own_actor();
             hooks.exempt_own_hook();
+            if !has_own_timeout && !shared.lifecycle.drains.is_closed() {
+                // The shutdown also follows the drain if this future is dropped.
+                let shutdown = node.shutdown().timeout(timeout);
+                let node = node.clone();
+                let follow = async move {
+                    node.guard.shared.drains_ended().await;
+                    shutdown.await;
+                };
+                shared.in_runtime(|| spawn_boxed(follow));
+                shared.drains_ended().await;
+            }
+            let deadline = now() + timeout;
             shared.shut_down(deadline, node.clone().run_shutdown(deadline)).await;
         })
     }
@@ -278,7 +292,7 @@ impl Node {
     /// Runs the phases 1, 2, 4 and 5 of a [`shutdown`](Self::shutdown): runs the hooks, resigns leaderships, withdraws names
     /// and group memberships, rejects registrations and new calls to methods, waits for running work, and hands over.
     ///
-    /// Returns the number of handlers and actors that are still busy, which is 0 if all ended in time. The default
+    /// Returns the number of handlers, actors and jobs that have not ended in time, or that a shutdown has cut. The default
     /// timeout is [`Config::shutdown_timeout`](crate::Config::shutdown_timeout). It applies as in `shutdown`.
     ///
     /// The node remains a member and keeps its connections. Its mailboxes and actors accept messages and calls to their

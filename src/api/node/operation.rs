@@ -18,7 +18,8 @@ type BoxFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 #[must_use = "an operation starts when it is awaited"]
 pub struct Operation<T> {
     timeout: Duration,
-    start: Box<dyn FnOnce(Duration) -> BoxFuture<T> + Send>,
+    has_own_timeout: bool,
+    start: Box<dyn FnOnce(Duration, bool) -> BoxFuture<T> + Send>,
 }
 
 impl<T> Operation<T> {
@@ -27,13 +28,24 @@ impl<T> Operation<T> {
     where
         F: Future<Output = T> + Send + 'static,
     {
-        let start = |timeout| Box::pin(cooperative(start(timeout))) as BoxFuture<T>;
-        Self { timeout: default_timeout.min(LONGEST), start: Box::new(start) }
+        Self::with_choice(default_timeout, |timeout, _| start(timeout))
+    }
+
+    /// Like [`new`](Self::new). `start` also learns whether the caller has set the timeout.
+    pub(crate) fn with_choice<F>(
+        default_timeout: Duration,
+        start: impl FnOnce(Duration, bool) -> F + Send + 'static,
+    ) -> Self
+    where
+        F: Future<Output = T> + Send + 'static,
+    {
+        let start = |timeout, is_own| Box::pin(cooperative(start(timeout, is_own))) as BoxFuture<T>;
+        Self { timeout: default_timeout.min(LONGEST), has_own_timeout: false, start: Box::new(start) }
     }
 
     /// Sets the timeout. [`Duration::MAX`] means no timeout.
     pub fn timeout(self, timeout: Duration) -> Self {
-        Self { timeout: timeout.min(LONGEST), ..self }
+        Self { timeout: timeout.min(LONGEST), has_own_timeout: true, ..self }
     }
 }
 
@@ -56,7 +68,7 @@ impl<T> IntoFuture for Operation<T> {
     type IntoFuture = BoxFuture<T>;
 
     fn into_future(self) -> BoxFuture<T> {
-        (self.start)(self.timeout)
+        (self.start)(self.timeout, self.has_own_timeout)
     }
 }
 

@@ -30,6 +30,7 @@ pub(super) async fn supervise(
     header: Result<Envelope, CodecError>,
     room: OwnedSemaphorePermit,
 ) -> (Position, Outcome) {
+    let running = worker.duty.start_job();
     let trace = item.trace();
     let Item { id, key, body, .. } = item;
     let job = header.map(|header| Job { value: header.with_body(body), key: key.clone(), id, position, attempt });
@@ -51,6 +52,7 @@ pub(super) async fn supervise(
         Ok(Err(panic)) => Outcome::FailedWith(Cause::Panic, panic.to_string()),
         Err(_) => Outcome::FailedWith(Cause::Timeout, format!("{TIMEOUT} {limit:?}")),
     };
+    running.finish();
     let outcome = outcome.shortened();
     if let Some(error) = outcome.error() {
         let total = worker.failed_jobs.fetch_add(1, Ordering::Relaxed) + 1;
