@@ -583,3 +583,26 @@ async fn middleware_denies_and_limits_calls() {
     done.sort_unstable();
     assert_eq!(done, [1, 3, 5]);
 }
+
+#[tokio::test(start_paused = true)]
+async fn node_that_has_shut_down_serves_nothing() {
+    #[distribute::service]
+    trait Empty {
+        async fn nothing(&self);
+    }
+
+    impl Empty for () {
+        async fn nothing(&self) {}
+    }
+
+    let node = World::new(1).node("a", 1).await;
+    node.shutdown().await;
+    let method = Method::<(), ()>::new("nothing");
+    let results = [
+        node.handle(method.clone(), async |()| ()),
+        node.handle_inline(method.clone(), |()| ()),
+        node.handle_stream(method, async |(), _| ()),
+        node.serve(EmptyServer::new(())).await,
+    ];
+    assert!(results.iter().all(|result| matches!(result, Err(RegistryError::Shutdown))));
+}

@@ -67,7 +67,8 @@ impl Node {
     /// ```
     ///
     /// # Errors
-    /// [`RegistryError::MethodTaken`] if the node already serves a method with this name.
+    /// [`RegistryError::MethodTaken`] if the node already serves a method with this name, and
+    /// [`RegistryError::Shutdown`] if it has shut down.
     #[doc(alias = "serve")]
     pub fn handle<Q, R, F, Fut>(&self, method: Method<Q, R>, handler: F) -> Result<ServiceHandle, RegistryError>
     where
@@ -103,7 +104,8 @@ impl Node {
     /// ```
     ///
     /// # Errors
-    /// [`RegistryError::MethodTaken`] if the node already serves a method with this name.
+    /// [`RegistryError::MethodTaken`] if the node already serves a method with this name, and
+    /// [`RegistryError::Shutdown`] if it has shut down.
     pub fn handle_inline<Q, R, F>(&self, method: Method<Q, R>, handler: F) -> Result<ServiceHandle, RegistryError>
     where
         Q: Message,
@@ -131,6 +133,9 @@ pub(super) fn register(
     types: [TypeInfo; 2],
     handler: Arc<dyn MethodHandler>,
 ) -> Result<ServiceHandle, RegistryError> {
+    if shared.is_closing() {
+        return Err(RegistryError::Shutdown);
+    }
     let name = name.to_owned();
     match shared.methods.serve(&name, types, handler) {
         Some(id) => Ok(ServiceHandle::new(shared, vec![(name, id)])),

@@ -177,8 +177,8 @@ impl Node {
 /// Future returned by [`Node::serve`]. Await it to serve the service.
 ///
 /// # Errors
-/// [`RegistryError::MethodTaken`] if the node already serves a method with the name of one of the methods, and the
-/// errors of [`Registry::register`](crate::registry::Registry::register) and
+/// [`RegistryError::MethodTaken`] if the node already serves a method with the name of one of the methods,
+/// [`RegistryError::Shutdown`] if it has shut down, and the errors of [`Registry::register`](crate::registry::Registry::register) and
 /// [`Groups::join`](crate::groups::Groups::join). Nothing is served then.
 ///
 /// # Cancel safety

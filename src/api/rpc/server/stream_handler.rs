@@ -54,7 +54,8 @@ impl Node {
     /// ```
     ///
     /// # Errors
-    /// [`RegistryError::MethodTaken`] if the node already serves a method with this name.
+    /// [`RegistryError::MethodTaken`] if the node already serves a method with this name, and
+    /// [`RegistryError::Shutdown`] if it has shut down.
     pub fn handle_stream<Q, R, F, Fut>(&self, method: Method<Q, R>, handler: F) -> Result<ServiceHandle, RegistryError>
     where
         Q: Message,
@@ -95,7 +96,8 @@ impl Node {
     /// ```
     ///
     /// # Errors
-    /// [`RegistryError::MethodTaken`] if the node already serves a method with this name.
+    /// [`RegistryError::MethodTaken`] if the node already serves a method with this name, and
+    /// [`RegistryError::Shutdown`] if it has shut down.
     pub fn handle_client_stream<Q, I, R, F, Fut>(
         &self,
         method: Method<Q, R, RequestStream<I>>,
@@ -148,7 +150,8 @@ impl Node {
     /// ```
     ///
     /// # Errors
-    /// [`RegistryError::MethodTaken`] if the node already serves a method with this name.
+    /// [`RegistryError::MethodTaken`] if the node already serves a method with this name, and
+    /// [`RegistryError::Shutdown`] if it has shut down.
     pub fn handle_bidi_stream<Q, I, R, F, Fut>(
         &self,
         method: Method<Q, R, RequestStream<I>>,
