@@ -3,8 +3,8 @@
 use std::any::Any;
 use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
-use std::time::{Duration, SystemTime};
+use std::sync::{Arc, LazyLock, Mutex};
+use std::time::{Duration, Instant, SystemTime};
 
 use distribute::{Message, Node};
 use tokio::sync::watch;
@@ -23,10 +23,19 @@ pub(crate) struct Environment {
     pub(crate) clock: Arc<dyn Fn() -> SystemTime + Send + Sync>,
 }
 
-impl Default for Environment {
-    fn default() -> Self {
-        Self { values: Vec::new(), clock: Arc::new(SystemTime::now) }
+impl Environment {
+    pub(crate) fn new(node: Option<&Node>) -> Self {
+        let is_virtual = node.is_some_and(|node| node.lease_clock().is_virtual());
+        Self { values: Vec::new(), clock: Arc::new(if is_virtual { virtual_time } else { SystemTime::now }) }
     }
+}
+
+/// Returns a time of day that follows the clock of tokio. All hosts of the process get the same one.
+fn virtual_time() -> SystemTime {
+    static ORIGIN: LazyLock<(SystemTime, Instant)> = LazyLock::new(|| (SystemTime::now(), Instant::now()));
+    let (time, instant) = *ORIGIN;
+    let now = tokio::time::Instant::now().into_std();
+    time + now.saturating_duration_since(instant) - instant.saturating_duration_since(now)
 }
 
 /// The surroundings of an entity. A method gets it as its first argument: `context: &EntityContext`.
@@ -60,7 +69,7 @@ impl EntityContext {
 
     /// Returns a context for a unit test that calls methods directly. It has the epoch 1, no node, and never saves.
     pub fn for_test(key: impl fmt::Display) -> Self {
-        Self::new(Key::format(&key), None, 1, Arc::default())
+        Self::new(Key::format(&key), None, 1, Arc::new(Environment::new(None)))
     }
 
     /// Adds a value for [`shared`](Self::shared) to the context of a test.

@@ -163,13 +163,14 @@ impl Hosting {
         }
         let kind = Kind::of::<E>();
         let settings = Settings::default();
+        let environment = Environment::new(node.upgrade().as_ref());
         let stored = StoredKind { name: kind.name, version: kind.version, has_timers: kind.has_timers };
         Self {
             startup: Startup::new(node, store, stored, Phases::OF_ENTITIES),
             kind,
             serve_methods: |methods| E::__visit(methods),
             settings,
-            environment: Environment::default(),
+            environment,
             slot,
         }
     }
@@ -181,11 +182,11 @@ impl Hosting {
         self
     }
 
-    /// Sets the clock of timers and of [`EntityContext::now`](crate::EntityContext::now), for tests in virtual time. The
-    /// default is `SystemTime::now`. The host reads it at least once per second, so it may jump. Leases do not use it.
+    /// Sets the clock of timers and of [`EntityContext::now`](crate::EntityContext::now), for example to test a certain date.
+    /// The host reads it at least once per second, so it may jump. Leases do not use it.
     ///
-    /// To follow the paused clock of tokio, pass `move || start + instant.elapsed()`, where `start` is a `SystemTime`
-    /// and `instant` is a `tokio::time::Instant`.
+    /// The default is `SystemTime::now`. On an in-memory network, it instead follows the clock of tokio, which a test can pause. The
+    /// delays of queues do that too.
     pub fn clock(mut self, now: impl Fn() -> SystemTime + Send + Sync + 'static) -> Self {
         self.environment.clock = Arc::new(now);
         self

@@ -328,3 +328,37 @@ async fn full_store_fails_no_read_of_an_entity_whose_timer_is_due() {
     sleep(secs(300)).await;
     assert_eq!(site.alarms.get("a").rung().await, Ok(vec![1]));
 }
+
+#[derive(Default, serde::Serialize, serde::Deserialize, distribute::Message)]
+#[message(tag = "test.ticker")]
+struct Ticker {
+    ticks: u32,
+    next: Option<std::time::SystemTime>,
+}
+
+#[distribute_entities::entity]
+impl Ticker {
+    #[timer(at = self.next)]
+    fn tick(&mut self, context: &distribute_entities::EntityContext) {
+        self.ticks += 1;
+        self.next = Some(context.now() + secs(2));
+    }
+
+    fn start(&mut self, context: &distribute_entities::EntityContext) {
+        self.next = Some(context.now());
+    }
+
+    fn ticks(&self) -> u32 {
+        self.ticks
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn timers_follow_virtual_time_by_default() {
+    let cluster = Cluster::new().await;
+    let tickers = Entities::<Ticker>::new(&cluster.seed);
+    tickers.host(cluster.store.clone()).await.unwrap();
+    tickers.get("k").start().await.unwrap();
+    sleep(secs(201)).await;
+    assert_eq!(tickers.get("k").ticks().await, Ok(101));
+}

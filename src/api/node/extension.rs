@@ -74,6 +74,12 @@ impl LeaseClock {
     pub fn now(&self) -> Duration {
         self.0.now()
     }
+
+    /// Returns whether the node is on an in-memory network.
+    #[doc(hidden)]
+    pub fn is_virtual(&self) -> bool {
+        matches!(self.0, Clock::Tokio(_))
+    }
 }
 
 impl Backoff {
