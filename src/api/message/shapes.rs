@@ -82,7 +82,8 @@ impl Shapes {
         self.message::<M>()
     }
 
-    /// Lets [`check`](Self::check) also fail for each possible rename, for each part that is read by position, and for edits
+    /// Lets [`check`](Self::check) also fail for each possible rename, for each part that is read by position, for another
+    /// version of a nested message that a build would read without a conversion, and for edits
     /// that work only without [`strict_names`](crate::node::NodeBuilder::strict_names).
     pub fn strict(mut self) -> Self {
         self.is_strict = true;
@@ -143,6 +144,7 @@ impl Shapes {
     ///
     /// A renamed method of an actor counts as incompatible, because it cannot be distinguished from a replaced one. The
     /// check does not see:
+    /// - the version of a message behind a type alias, or within a type without `derive(Message)`;
     /// - validation by a type, as when a `String` becomes a `Uuid` or a list an `Option`;
     /// - the types of the [`ReplyTo`](crate::ReplyTo)s and [`Address`](crate::Address)es in a message, unless you add
     ///   them with [`message`](Self::message);

@@ -147,6 +147,8 @@ pub(crate) struct Plan {
     pub(super) guesses: Vec<Guess>,
     /// Operations for which only the reader has a structure.
     pub(super) uncompared: Vec<OpId>,
+    /// Operations that read another version of a nested message by its names alone.
+    pub(super) unconverted: Vec<OpId>,
     /// Whether the first operation pairs the arguments of a method.
     pub(super) has_arguments: bool,
     /// Whether the hot decoder reads all bincode that this plan accepts, and rejects the rest.
@@ -187,6 +189,7 @@ impl Plan {
             is_copy: Vec::new(),
             guesses: Vec::new(),
             uncompared: Vec::new(),
+            unconverted: Vec::new(),
             has_arguments: false,
             is_positional: false,
             version: None,

@@ -67,6 +67,7 @@ impl Plan {
             is_strict: writer.has(0, Note::Strict),
             guesses: Vec::new(),
             uncompared: Vec::new(),
+            unconverted: Vec::new(),
             known: HashMap::new(),
             pending: Vec::new(),
             steps: 0,
@@ -77,9 +78,15 @@ impl Plan {
             planner.current = id;
             planner.ops[id] = planner.compare(from, to, tail)?;
         }
-        let Planner { ops, guesses, uncompared, version, .. } = planner;
-        let mut plan =
-            Self { ops, guesses, uncompared, has_arguments: pairing == Pairing::Arguments, ..Self::empty(writer) };
+        let Planner { ops, guesses, uncompared, unconverted, version, .. } = planner;
+        let mut plan = Self {
+            ops,
+            guesses,
+            uncompared,
+            unconverted,
+            has_arguments: pairing == Pairing::Arguments,
+            ..Self::empty(writer)
+        };
         // The decoder converts an older version of the whole type itself.
         if let Op::Named(_, inner) = plan.ops[0]
             && let Op::Upgrade { content, version, .. } = plan.ops[inner]
@@ -104,6 +111,7 @@ struct Planner<'a> {
     is_strict: bool,
     guesses: Vec<Guess>,
     uncompared: Vec<OpId>,
+    unconverted: Vec<OpId>,
     known: HashMap<(PartId, PartId, Tail), OpId>,
     pending: Vec<(OpId, PartId, PartId, Tail)>,
     steps: usize,
@@ -375,6 +383,8 @@ impl<'a> Planner<'a> {
             return Ok(Op::Named(name, self.add(upgrade)));
         } else if sent.version != own.version && (sent.is_checked || own.is_checked) {
             return Err(CodecError::Version { expected: own.version, found: sent.version });
+        } else if sent.version != own.version && own_content != to {
+            self.unconverted.push(self.current);
         }
         Ok(Op::Named(name, self.op(content, own_content, tail)))
     }

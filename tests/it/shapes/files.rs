@@ -203,3 +203,75 @@ fn strict_check_fails_if_it_cannot_see_the_earlier_type() {
     let found = edits(&Shapes::new().message::<Old>(), &Shapes::new().strict().message::<New>());
     assert_eq!(found, ["message t: New.price: it has changed, and this check cannot see into its earlier type"]);
 }
+
+#[test]
+fn strict_check_rejects_another_version_of_a_nested_message() {
+    use distribute::Message;
+    use serde::{Deserialize, Serialize};
+
+    #[derive(Serialize, Deserialize, Message)]
+    #[message(tag = "price")]
+    struct Euros {
+        amount: u64,
+    }
+
+    #[derive(Serialize, Deserialize, Message)]
+    #[message(tag = "price", version = 2, previous = Euros)]
+    struct Cents {
+        amount: u64,
+    }
+
+    impl From<Euros> for Cents {
+        fn from(euros: Euros) -> Self {
+            Self { amount: 100 * euros.amount }
+        }
+    }
+
+    #[derive(Serialize, Deserialize, Message)]
+    #[message(tag = "price", version = 2)]
+    struct OnlyCents {
+        amount: u64,
+    }
+
+    #[derive(Serialize, Deserialize, Message)]
+    #[message(tag = "price", version = 2, previous = Euros, readable_since = 1)]
+    struct Taxed {
+        amount: u64,
+        tax: Option<u64>,
+    }
+
+    impl From<Euros> for Taxed {
+        fn from(euros: Euros) -> Self {
+            Self { amount: euros.amount, tax: None }
+        }
+    }
+
+    macro_rules! order {
+        ($($price:tt)*) => {{
+            #[derive(Serialize, Deserialize, Message)]
+            #[message(tag = "order")]
+            struct Order {
+                price: $($price)*,
+            }
+            Shapes::new().message::<Order>()
+        }};
+    }
+
+    let edited = [
+        (order!(Euros), order!(Cents)),
+        (order!(Euros), order!(OnlyCents)),
+        (order!(Cents), order!(Euros)),
+        (order!(Vec<Option<Euros>>), order!(Vec<Option<Cents>>)),
+    ];
+    for (earlier, today) in edited {
+        assert_eq!(edits(&earlier, &today), [""; 0]);
+        assert_eq!(edits(&today, &today.clone().strict()), [""; 0]);
+        let edits = edits(&earlier, &today.strict());
+        assert!(
+            matches!(&edits[..], [edit] if edit.contains("Order.price") && edit.contains("its version has changed")),
+            "{edits:?}"
+        );
+    }
+    assert_eq!(edits(&order!(Euros), &order!(Taxed).strict()), [""; 0]);
+    assert_eq!(edits(&order!(Euros), &order!(Cents).strict().allow("Order.price")), [""; 0]);
+}

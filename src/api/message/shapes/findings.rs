@@ -92,14 +92,13 @@ pub(super) fn differences(entry: &Entry, own: TypeInfo, is_strict: bool) -> Vec<
                 "it has changed, and this check cannot see into its earlier type",
             ));
         }
+        findings.extend(misreadings(&plan));
         findings.extend(refusals(by_this, plan, Scope::All));
         if is_running {
             let writer = (&own.schema, Ok(new.shape.with_strictness(is_marked)));
-            findings.extend(refusals(
-                BACKWARDS,
-                compare(writer, (&entry.schema, Ok(old)), &Upgrades::new()),
-                Scope::Shared,
-            ));
+            let plan = compare(writer, (&entry.schema, Ok(old)), &Upgrades::new());
+            findings.extend(misreadings(&plan));
+            findings.extend(refusals(BACKWARDS, plan, Scope::Shared));
         }
         findings
     };
@@ -112,6 +111,12 @@ pub(super) fn differences(entry: &Entry, own: TypeInfo, is_strict: bool) -> Vec<
         }
     }
     findings
+}
+
+fn misreadings(plan: &Result<Plan, CodecError>) -> impl Iterator<Item = Finding> {
+    let text = "its version has changed, but a reader ignores the version of a nested message; give each field with another \
+                meaning a new name instead, or also raise the version of the outermost message";
+    plan.iter().flat_map(Plan::unconverted).map(|path| Finding::at(Severity::Guess, path, text))
 }
 
 fn refusals(by: &str, plan: Result<Plan, CodecError>, scope: Scope) -> Vec<Finding> {
