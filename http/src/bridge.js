@@ -15,8 +15,9 @@ export class Failure extends Error {
 
 // Returns the response. The options are those of `fetch`. `headers` may also be a function, for tokens that expire.
 // Without a `signal`, it fails after 45 s. The browser may send the request twice, so give each change an id.
-export async function call(url, request = {}, { signal = AbortSignal.timeout(SILENCE_MS), ...options } = {}) {
+export async function call(url, request = {}, { signal, ...options } = {}) {
   const body = stringify(request);
+  signal ??= AbortSignal.timeout(SILENCE_MS);
   try {
     const response = await post(url, body, "application/json", { ...options, signal });
     return parse(await response.text());

@@ -19,6 +19,7 @@ use schemars::{JsonSchema, SchemaGenerator};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use crate::MAX_TIMEOUT;
 use crate::endpoint::{Action, Endpoint, Handler, Shared};
 use crate::failure::{Code, Failure, Rejection, Route, json_response};
 use crate::openapi::{self, Output, Signature};
@@ -30,9 +31,6 @@ use crate::stream::unless_refused;
 use crate::warnings::WarningLimit;
 
 const DOCUMENT: &str = "openapi.json";
-
-/// Keeps the sum of a time and the timeout from overflowing.
-const MAX_TIMEOUT: Duration = Duration::from_secs(365 * 24 * 3600);
 
 /// Builder of an axum router whose routes are typed handlers. `U` is the type of an authenticated user.
 ///

@@ -66,10 +66,13 @@ use axum::response::IntoResponse;
 pub use crate::auth::{bearer_token, localhost};
 pub use crate::bridge::Bridge;
 pub use crate::failure::Failure;
-pub use crate::server::{serve, serve_with_stop_timeout};
+pub use crate::server::{Server, serve, serve_with_stop_timeout};
 pub use crate::values::{Empty, Segment};
 #[cfg(feature = "entities")]
 pub use crate::webhook::{JobBody, webhook};
+
+/// Longest duration of a setting, so that no sum of times overflows.
+const MAX_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(365 * 24 * 3600);
 
 /// Handler for axum that returns the JavaScript module for pages: `router.route("/bridge.js", get(javascript))`.
 ///

@@ -13,7 +13,7 @@ use schemars::generate::SchemaSettings;
 use schemars::transform::{RecursiveTransform, Transform};
 use serde_json::{Map, Value};
 
-use self::check::{BOUNDS, Check, TooComplex, Violation};
+use self::check::{BOUNDS, Check, TooComplex, Violation, tag_fields};
 use crate::failure::invalid;
 use crate::openapi::Signature;
 use crate::{Failure, TARGET};
@@ -96,7 +96,7 @@ fn has_rule(schema: &Map<String, Value>) -> bool {
         keyword if BOUNDS.iter().any(|(bound, ..)| *bound == keyword) => !is_range_of_type(keyword, value),
         keyword => SIZES.contains(&keyword),
     };
-    format == "float" || schema.iter().any(is_rule)
+    format == "float" || tag_fields(schema.get("properties")).next().is_some() || schema.iter().any(is_rule)
 }
 
 fn unchecked_rules(schema: &Map<String, Value>) -> impl Iterator<Item = String> {

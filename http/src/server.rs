@@ -3,24 +3,34 @@
 mod connection;
 mod responses;
 
+use std::net::SocketAddr;
 use std::pin::pin;
 use std::time::Duration;
 
 use axum::Router;
 use axum::serve::Listener;
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
 
+use crate::MAX_TIMEOUT;
 use crate::stop::{ServerStop, Stop};
 
 /// With the shutdown of a node, it fits into the 20 s that the manifests in `deploy` allow.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Serves a router until `stop` completes. It then accepts no more requests, ends all streams of server-sent events, and waits up to
+/// Most proxies close an idle connection after 60 s. If this server were first, they could lose a request.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(75);
+
+/// Most connections that a stopping server takes from the queue of its listener. That is the usual limit of Linux.
+const MAX_BACKLOG: usize = 4096;
+
+/// Serves a router until `stop` completes. It then accepts no more connections, ends all streams of server-sent events, and waits up to
 /// 5 s for running requests. Shut the node down afterwards, because these requests need it.
 ///
+/// An open connection can still begin one request within 250 ms after the stop, because its client may have sent that already.
+///
 /// A request that is still running then gets a [`Failure`](crate::Failure). Its effect is `not_done` if its handler has not
-/// started, and otherwise `unknown`. [`serve_with_stop_timeout`] waits for another time.
+/// started, and otherwise `unknown`. [`Server`] sets this time and the idle timeout.
 ///
 /// Any server can run a bridge. This one adds the extension `ConnectInfo<SocketAddr>`, like [`axum::serve()`], and differs from it as
 /// follows:
@@ -42,7 +52,7 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 /// # Cancel safety
 /// Dropping the future stops the server too, but does not wait.
 pub async fn serve(listener: TcpListener, router: Router, stop: impl Future) {
-    serve_with_stop_timeout(listener, router, stop, STOP_TIMEOUT).await;
+    Server::new().serve(listener, router, stop).await;
 }
 
 /// Like [`serve`], but waits up to `timeout` for the running requests after `stop`.
@@ -52,30 +62,96 @@ pub async fn serve(listener: TcpListener, router: Router, stop: impl Future) {
 ///
 /// # Cancel safety
 /// Dropping the future stops the server too, but does not wait.
-pub async fn serve_with_stop_timeout(mut listener: TcpListener, router: Router, stop: impl Future, timeout: Duration) {
-    #[cfg(unix)]
-    raise_file_limit();
-    let (running, signal) = Stop::new();
-    let server_stop = ServerStop { signal, timeout };
-    let router = responses::adapt(router, server_stop.clone());
-    // Each connection has a sender.
-    let (is_open, mut connections) = mpsc::channel::<()>(1);
-    let mut stop = pin!(stop);
-    loop {
-        let (socket, client) = tokio::select! {
-            biased;
-            _ = &mut stop => break,
-            accepted = Listener::accept(&mut listener) => accepted,
-        };
-        let connection = connection::serve(socket, client, router.clone(), server_stop.clone());
-        let is_open = is_open.clone();
-        tokio::spawn(async move {
-            connection.await;
-            drop(is_open);
-        });
+pub async fn serve_with_stop_timeout(listener: TcpListener, router: Router, stop: impl Future, timeout: Duration) {
+    Server::new().stop_timeout(timeout).serve(listener, router, stop).await;
+}
+
+/// The options of [`serve`].
+///
+/// ```no_run
+/// # async fn run(listener: tokio::net::TcpListener, router: axum::Router, stop: impl Future) {
+/// use std::time::Duration;
+/// use distribute_http::Server;
+///
+/// Server::new().idle_timeout(Duration::from_secs(620)).serve(listener, router, stop).await;
+/// # }
+/// ```
+#[derive(Clone, Debug)]
+#[must_use = "nothing is served until `serve`"]
+pub struct Server {
+    stop_timeout: Duration,
+    idle_timeout: Duration,
+}
+
+impl Default for Server {
+    fn default() -> Self {
+        Self::new()
     }
-    drop((listener, running, is_open));
-    connections.recv().await;
+}
+
+impl Server {
+    /// Creates the default options.
+    pub fn new() -> Self {
+        Self { stop_timeout: STOP_TIMEOUT, idle_timeout: IDLE_TIMEOUT }
+    }
+
+    /// Sets the time for the running requests after the stop, as [`serve_with_stop_timeout`] does. The default is 5 s.
+    pub fn stop_timeout(self, timeout: Duration) -> Self {
+        Self { stop_timeout: timeout, ..self }
+    }
+
+    /// Sets the time within which a connection must send the whole head of its next request. The default is 75 s, and the maximum
+    /// one year.
+    ///
+    /// It must exceed the idle timeout of your load balancer, which may otherwise send a request into a closing connection.
+    pub fn idle_timeout(self, timeout: Duration) -> Self {
+        Self { idle_timeout: timeout.min(MAX_TIMEOUT), ..self }
+    }
+
+    /// Like [`serve`], with these options.
+    ///
+    /// # Cancel safety
+    /// Dropping the future stops the server too, but does not wait.
+    pub async fn serve(self, mut listener: TcpListener, router: Router, stop: impl Future) {
+        #[cfg(unix)]
+        raise_file_limit();
+        let (running, signal) = Stop::new();
+        let server_stop = ServerStop { signal, timeout: self.stop_timeout };
+        let router = responses::adapt(router, server_stop.clone());
+        // Each connection has a sender.
+        let (is_open, mut connections) = mpsc::channel::<()>(1);
+        let start = move |(socket, client)| {
+            let connection = connection::serve(socket, client, router.clone(), server_stop.clone(), self.idle_timeout);
+            let is_open = is_open.clone();
+            tokio::spawn(async move {
+                connection.await;
+                drop(is_open);
+            });
+        };
+        let mut stop = pin!(stop);
+        loop {
+            tokio::select! {
+                biased;
+                _ = &mut stop => break,
+                accepted = Listener::accept(&mut listener) => start(accepted),
+            }
+        }
+        drop(running);
+        close(listener).for_each(start);
+        connections.recv().await;
+    }
+}
+
+/// Closes a listener. Returns the connections in its queue, which the system would reset with their requests.
+fn close(listener: TcpListener) -> impl Iterator<Item = (TcpStream, SocketAddr)> {
+    // tokio may not know yet that a connection waits.
+    let listener = listener.into_std().ok();
+    let waiting: Vec<_> = std::iter::from_fn(|| listener.as_ref()?.accept().ok()).take(MAX_BACKLOG).collect();
+    drop(listener);
+    waiting.into_iter().filter_map(|(socket, client)| {
+        socket.set_nonblocking(true).ok()?;
+        Some((TcpStream::from_std(socket).ok()?, client))
+    })
 }
 
 #[cfg(unix)]

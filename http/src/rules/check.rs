@@ -98,6 +98,11 @@ impl<'a> Check<'a> {
         if value.is_array() && schema["type"] == "object" {
             return Ok(Outcome { fit: Fit::Partial, ..Outcome::of_rule(Some("an object".to_owned())) });
         }
+        // Within a flattened or tagged type, serde reads a number as the position of a variant.
+        if let Some(name) = tag_fields(schema.get("properties")).find(|name| value[name].is_number()) {
+            let violation = Violation { path: vec![format!(".{name}")], expected: "the name of a variant".to_owned() };
+            return Ok(Outcome { fit: Fit::Partial, violation: Some(violation) });
+        }
         if !has_type(schema, value) || has_other_tag(schema, value) {
             return Ok(Outcome { fit: Fit::None, violation: None });
         }
@@ -208,6 +213,12 @@ fn has_other_tag(schema: &Value, value: &Value) -> bool {
     let has_other_field = fields.any(|(name, field)| value.get(name).is_some_and(|found| differs(field, found)));
     let is_unlisted = schema["enum"].as_array().is_some_and(|tags| !tags.contains(value));
     differs(schema, value) || has_other_field || is_unlisted
+}
+
+/// Returns the fields of an object that name its variant.
+pub(super) fn tag_fields(properties: Option<&Value>) -> impl Iterator<Item = &String> {
+    let fields = properties.and_then(Value::as_object).into_iter().flatten();
+    fields.filter(|(_, schema)| schema["const"].is_string()).map(|(name, _)| name)
 }
 
 fn list(value: &Value) -> &[Value] {

@@ -10,8 +10,10 @@ use std::time::Duration;
 
 use axum::body::Bytes;
 use axum::extract::{ConnectInfo, Request};
-use axum::http::Version;
+use axum::http::header::CONNECTION;
+use axum::http::{HeaderValue, Version};
 use axum::{BoxError, Router};
+use futures_util::TryFutureExt;
 use hyper::body::{Body, Frame, Incoming, SizeHint};
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
@@ -24,9 +26,8 @@ use tower_service::Service;
 use crate::stop::ServerStop;
 use crate::{TARGET, lock};
 
-/// Longest wait for the head of the next request. Most proxies close an idle connection after 60 s. If this server were first,
-/// they could lose a request.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(75);
+/// Time after the stop in which a connection may begin a request. A proxy repeats none that it has already sent.
+const LAST_READ_TIME: Duration = Duration::from_millis(250);
 
 /// Longest time without progress within a request or a response.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(60);
@@ -37,7 +38,13 @@ const LAST_WRITE_TIME: Duration = Duration::from_millis(250);
 /// Limit for the head of a request, and for the unsent bytes from which hyper takes no further event.
 const BUFFER_SIZE: usize = 64 << 10;
 
-pub(super) async fn serve(socket: TcpStream, client: SocketAddr, router: Router, stop: ServerStop) {
+pub(super) async fn serve(
+    socket: TcpStream,
+    client: SocketAddr,
+    router: Router,
+    stop: ServerStop,
+    idle_timeout: Duration,
+) {
     if let Err(error) = configure(&socket) {
         tracing::debug!(target: TARGET, %error, "cannot set the options of a socket");
     }
@@ -46,22 +53,31 @@ pub(super) async fn serve(socket: TcpStream, client: SocketAddr, router: Router,
         *lock(&last_request) = Some((request.version(), Instant::now()));
         let mut request = request.map(|body| TimedBody { body, timer: None });
         request.extensions_mut().insert(ConnectInfo(client));
-        router.clone().call(request)
+        let version = request.version();
+        let signal = stop.signal.clone();
+        router.clone().call(request).map_ok(move |mut response| {
+            // Otherwise the client could send a further request while the connection closes.
+            if signal.is_set() && version < Version::HTTP_2 && !response.status().is_informational() {
+                response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+            }
+            response
+        })
     });
     let mut builder = Builder::new(TokioExecutor::new());
-    builder.http1().timer(TokioTimer::new()).header_read_timeout(IDLE_TIMEOUT).max_buf_size(BUFFER_SIZE);
+    builder.http1().timer(TokioTimer::new()).header_read_timeout(idle_timeout).max_buf_size(BUFFER_SIZE);
     let mut connection = pin!(builder.serve_connection_with_upgrades(TokioIo::new(socket), service));
+    let last_read_time = LAST_READ_TIME.min(stop.timeout);
+    let last_read = ServerStop { timeout: last_read_time, ..stop.clone() };
     tokio::select! {
         biased;
         _ = connection.as_mut() => return,
-        () = idle(&last_request) => {}
-        () = stop.signal.clone().wait() => {}
+        _ = last_read.before_timeout(idle(&last_request, idle_timeout)) => {}
     }
     if lock(&last_request).is_none() {
         return;
     }
     connection.as_mut().graceful_shutdown();
-    let stop = ServerStop { timeout: stop.timeout.saturating_add(LAST_WRITE_TIME), ..stop };
+    let stop = ServerStop { timeout: (stop.timeout - last_read_time).saturating_add(LAST_WRITE_TIME), ..stop.clone() };
     if stop.before_timeout(connection).await.is_none() {
         tracing::debug!(target: TARGET, %client, "server stops with an unfinished response");
     }
@@ -69,13 +85,13 @@ pub(super) async fn serve(socket: TcpStream, client: SocketAddr, router: Router,
 
 /// Returns when there was no new request for some time. The timer of hyper covers only HTTP/1, and starts only when the first
 /// bytes have shown that version. Another crate can turn on HTTP/2.
-async fn idle(last_request: &Mutex<Option<(Version, Instant)>>) {
-    let mut deadline = Instant::now() + IDLE_TIMEOUT;
+async fn idle(last_request: &Mutex<Option<(Version, Instant)>>, timeout: Duration) {
+    let mut deadline = Instant::now() + timeout;
     while Instant::now() < deadline {
         sleep_until(deadline).await;
         let last = *lock(last_request);
         match last {
-            Some((Version::HTTP_2, started)) => deadline = started + IDLE_TIMEOUT,
+            Some((Version::HTTP_2, started)) => deadline = started + timeout,
             Some(_) => pending().await,
             None => {}
         }

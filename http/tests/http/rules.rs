@@ -137,3 +137,30 @@ async fn route_without_arguments_accepts_each_way_to_send_nothing() {
     }
     assert_eq!(post(&router, "optional", "{}").await.status, 400);
 }
+
+#[tokio::test]
+async fn number_is_no_name_of_a_variant() {
+    #[derive(Deserialize, JsonSchema)]
+    struct Payment {
+        cents: u64,
+        #[serde(flatten)]
+        method: Way,
+        refund: Option<Box<Self>>,
+    }
+
+    #[derive(Deserialize, JsonSchema)]
+    #[serde(tag = "method")]
+    enum Way {
+        Cash,
+        Card { number: Option<u64> },
+    }
+
+    let node = node().await;
+    let router = bridge(&node).call("pay", async |_, _: Payment| Ok(())).router();
+    for (method, status) in [(json!("Cash"), 200), (json!("Card"), 200), (json!(0), 400), (json!(1), 400)] {
+        let payment = json!({ "cents": 1, "method": method });
+        for body in [json!({ "cents": 1, "method": "Cash", "refund": payment }), payment] {
+            assert_eq!(post(&router, "pay", &body).await.status, status, "{body}");
+        }
+    }
+}

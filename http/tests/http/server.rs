@@ -9,7 +9,7 @@ use axum::http::request::Parts;
 use axum::response::sse::{Event, Sse};
 use axum::routing::post;
 use distribute::Method;
-use distribute_http::{Bridge, Empty, Failure, serve, serve_with_stop_timeout};
+use distribute_http::{Bridge, Empty, Failure, Server, serve, serve_with_stop_timeout};
 use futures_util::stream;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};
@@ -154,5 +154,55 @@ async fn unknown_route_is_not_found_unless_the_router_has_a_fallback() {
         let response = rest(socket).await;
         assert!(response.starts_with("HTTP/1.1 404"), "{response}");
         assert_eq!(response.contains(r#""code":"not_found""#), has_failure, "{response}");
+    }
+}
+
+/// The server first runs after its stop, so the requests wait in each place that the system has for them.
+#[tokio::test]
+async fn stop_responds_to_each_request_that_has_arrived() {
+    use std::io::Write;
+
+    const REQUEST: &[u8] = b"POST / HTTP/1.1\r\ncontent-length: 0\r\n\r\n";
+    for _ in 0..100 {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        let (stop, stopped) = oneshot::channel::<()>();
+        let server = tokio::spawn(serve(listener, Router::new().route("/", post(StatusCode::NO_CONTENT)), stopped));
+        let unused = TcpStream::connect(address).await.unwrap();
+        let mut used = BufReader::new(TcpStream::connect(address).await.unwrap());
+        used.write_all(REQUEST).await.unwrap();
+        skip_to(&mut used, "").await;
+
+        let mut sockets =
+            [unused, used.into_inner()].map(|socket| socket.into_std().unwrap()).into_iter().collect::<Vec<_>>();
+        sockets.push(std::net::TcpStream::connect(address).unwrap());
+        sockets.iter_mut().for_each(|socket| socket.write_all(REQUEST).unwrap());
+        drop(stop);
+        server.await.unwrap();
+        for socket in sockets {
+            socket.set_nonblocking(true).unwrap();
+            let response = rest(TcpStream::from_std(socket).unwrap()).await;
+            assert!(response.starts_with("HTTP/1.1 204"), "{response}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn idle_connection_is_closed_at_its_timeout() {
+    for (server, limit) in [(Server::new(), 75), (Server::new().idle_timeout(kit::secs(620)), 620)] {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let mut socket = BufReader::new(TcpStream::connect(listener.local_addr().unwrap()).await.unwrap());
+        let router = Router::new().route("/", post(StatusCode::NO_CONTENT));
+        tokio::spawn(server.serve(listener, router, std::future::pending::<()>()));
+        for (pause, is_open) in [(0, true), (limit - 30, true), (limit + 1, false)] {
+            tokio::time::pause();
+            tokio::time::sleep(kit::secs(pause)).await;
+            tokio::time::resume();
+            socket.write_all(b"POST / HTTP/1.1\r\ncontent-length: 0\r\n\r\n").await.unwrap();
+            assert_eq!(socket.fill_buf().await.is_ok_and(|bytes| !bytes.is_empty()), is_open, "{pause} of {limit} s");
+            if is_open {
+                skip_to(&mut socket, "").await;
+            }
+        }
     }
 }
