@@ -65,7 +65,14 @@ impl Default for Retry {
 }
 
 impl Retry {
-    /// Creates a policy with 5 attempts within 10 seconds, and delays from 50 ms to 2 s.
+    /// Creates a policy with 5 attempts. Its delays begin at 50 ms, so **it gives up after about one second** if the attempts fail at once.
+    ///
+    /// To outlast the restart of a server, allow more attempts and more time:
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// let retry = distribute::Retry::new().attempts(usize::MAX).max_elapsed(Duration::from_secs(60));
+    /// ```
     pub const fn new() -> Self {
         Self {
             attempts: 5,

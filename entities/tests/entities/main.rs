@@ -22,6 +22,7 @@ mod postgres;
 mod processes;
 mod queues;
 mod random;
+mod recipes;
 mod release;
 mod saves;
 mod scenarios;
