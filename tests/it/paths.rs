@@ -377,3 +377,23 @@ async fn transfer_continues_when_the_path_stops_carrying_large_packets() {
     sleep(secs(2)).await;
     assert!(transfer.received() - before > 2_500_000, "{}", transfer.received() - before);
 }
+
+/// The path has no delay and no limit, so virtual time passes only while both nodes wait for a timer.
+#[tokio::test(start_paused = true)]
+#[cfg(feature = "slow")]
+async fn large_calls_in_both_directions_do_not_wait_for_a_probe() {
+    const ECHO: distribute::Method<distribute::Bytes, distribute::Bytes> = distribute::Method::new("echo");
+    for (size, callers) in [(MIB / 4, 8), (MIB, 4), (4 * MIB, 4)] {
+        let world = world(&Conditions::default().mtu(1500));
+        let (from, to) = world.pair().await;
+        to.handle_inline(ECHO, |bytes| bytes).unwrap();
+        let echo = async |_| {
+            for _ in 0..4 * MIB / size {
+                from.call(to.name(), ECHO, vec![0; size].into()).await.unwrap();
+            }
+        };
+        let began = tokio::time::Instant::now();
+        futures_util::future::join_all((0..callers).map(echo)).await;
+        assert!(began.elapsed() < millis(25), "{callers} callers with {size} bytes: {:?}", began.elapsed());
+    }
+}
