@@ -19,7 +19,7 @@ use crate::event_log::target;
 use crate::proto::node::directory::Withdrawal;
 use crate::shared::Shared;
 use crate::shared::commands::{Command, DirectoryCommand};
-use crate::shared::lifecycle::Phase;
+use crate::shared::lifecycle::{DrainTime, Phase};
 use crate::shared::methods::Work;
 use crate::util::clock::now;
 use crate::util::tasks::spawn_boxed;
@@ -31,30 +31,35 @@ const ACTOR_END_TIMEOUT: Duration = Duration::from_millis(100);
 impl Shared {
     /// Runs all phases that leave the actors and the connections running. Returns the number of handlers, actors and jobs
     /// that have not finished in time.
-    pub(crate) async fn drain(self: &Arc<Self>, hooks: impl Future<Output = ()>, deadline: Instant) -> usize {
-        // An earlier deadline would cut the phases of a running shutdown short.
-        let deadline = self.lifecycle.shutdown().map_or(deadline, |shutdown| shutdown.deadline);
-        self.lifecycle.drains.send_modify(|latest| *latest = deadline.max(*latest));
-        let _running = self.lifecycle.drains.subscribe();
-        let mut schedule = Schedule::new(now(), deadline, self.config.shutdown_timeout);
-        self.prepare(hooks, deadline).await;
-        self.stop_taking_work().await;
-        let running = self.finish_work(schedule.begin_finish(now())).await;
+    pub(crate) async fn drain(self: &Arc<Self>, hooks: impl Future<Output = ()>, time: DrainTime) -> usize {
+        let (schedule, running) = self.end_work(hooks, time).await;
         let _hand_over = self.lifecycle.hand_overs.subscribe();
         // A concurrent shutdown hands over after it has stopped the actors.
-        if !self.lifecycle.is_shutting_down() {
+        if !self.lifecycle.is_shutdown_requested.load(Ordering::SeqCst) {
             self.hand_over(schedule).await;
         }
         let cut = self.lifecycle.cut_handlers.load(Ordering::Relaxed);
         running.max(cut) + self.lifecycle.unfinished_jobs.load(Ordering::Relaxed)
     }
 
-    /// Waits for the running drains, unless a shutdown has begun. The limit is for a drain whose future is no longer polled.
-    pub(crate) async fn drains_ended(&self) {
-        if !self.lifecycle.is_shutting_down() {
-            let limit = *self.lifecycle.drains.borrow() + 2 * self.config.shutdown_timeout;
-            self.wait_until(limit, self.lifecycle.drains.closed()).await;
+    /// Waits for the work of a running drain. Runs its phases too, because its future may no longer be polled.
+    pub(crate) async fn follow_drain(self: &Arc<Self>, hooks: impl Future<Output = ()>, time: DrainTime) {
+        tokio::select! {
+            biased;
+            () = self.lifecycle.drains_ended() => {}
+            _ = Box::pin(self.end_work(hooks, time)) => {}
         }
+    }
+
+    /// Runs the first two phases for a drain. Returns the number of handlers and actors that are still busy.
+    async fn end_work(self: &Arc<Self>, hooks: impl Future<Output = ()>, time: DrainTime) -> (Schedule, usize) {
+        // An earlier deadline would cut the phases of a running shutdown short.
+        let deadline = self.lifecycle.shutdown().map_or(time.deadline, |shutdown| shutdown.deadline);
+        let mut schedule = Schedule::new(time.start, deadline, self.config.shutdown_timeout);
+        self.prepare(hooks, deadline).await;
+        self.stop_taking_work().await;
+        let running = self.finish_work(schedule.begin_finish(now())).await;
+        (schedule, running)
     }
 
     /// Waits for the shutdown. The first call starts it with `task`, which must call [`run_shutdown`](Self::run_shutdown).

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use tokio::sync::watch;
 
@@ -45,10 +45,12 @@ pub(crate) struct Lifecycle {
     duties: watch::Sender<BTreeMap<DutyId, String>>,
     next_duty: AtomicU64,
     shutdown: OnceLock<Shutdown>,
+    /// Whether a shutdown has begun, or waits for a drain.
+    pub(crate) is_shutdown_requested: AtomicBool,
     /// Each drain has a receiver while it hands over.
     pub(crate) hand_overs: watch::Sender<()>,
-    /// Each running drain has a receiver. The value is the latest of their deadlines.
-    pub(crate) drains: watch::Sender<Instant>,
+    /// Each running drain has a receiver. The value belongs to the drain with the latest deadline.
+    drains: watch::Sender<DrainTime>,
     /// Number of the handlers and actors for which the shutdown has not waited.
     pub(crate) cut_handlers: AtomicUsize,
     /// Number of the [`Job`]s that run, or that the stop of the node has cut.
@@ -77,6 +79,19 @@ pub(crate) struct Shutdown {
 
 type DutyId = (Phase, u64);
 
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct DrainTime {
+    pub(crate) start: Instant,
+    pub(crate) deadline: Instant,
+}
+
+impl DrainTime {
+    pub(crate) fn from_now(timeout: Duration) -> Self {
+        let start = now();
+        Self { start, deadline: start + timeout }
+    }
+}
+
 impl Default for Lifecycle {
     fn default() -> Self {
         Self {
@@ -85,8 +100,9 @@ impl Default for Lifecycle {
             duties: watch::Sender::default(),
             next_duty: AtomicU64::new(0),
             shutdown: OnceLock::new(),
+            is_shutdown_requested: AtomicBool::new(false),
             hand_overs: watch::Sender::default(),
-            drains: watch::Sender::new(now()),
+            drains: watch::Sender::new(DrainTime::from_now(Duration::ZERO)),
             cut_handlers: AtomicUsize::new(0),
             unfinished_jobs: AtomicUsize::new(0),
             is_reopened: AtomicBool::new(false),
@@ -110,6 +126,26 @@ impl Lifecycle {
     /// Returns whether a shutdown has begun, and not only a drain.
     pub(crate) fn is_shutting_down(&self) -> bool {
         self.shutdown().is_some()
+    }
+
+    /// The drain counts as running until the receiver is dropped.
+    pub(crate) fn begin_drain(&self, time: DrainTime) -> watch::Receiver<DrainTime> {
+        let running = self.drains.subscribe();
+        self.drains.send_modify(|longest| {
+            if self.drains.receiver_count() == 1 || time.deadline > longest.deadline {
+                *longest = time;
+            }
+        });
+        running
+    }
+
+    /// Returns the time of the running drain with the latest deadline.
+    pub(crate) fn running_drain(&self) -> Option<DrainTime> {
+        (!self.drains.is_closed()).then(|| *self.drains.borrow())
+    }
+
+    pub(crate) async fn drains_ended(&self) {
+        self.drains.closed().await;
     }
 
     /// Keeps the first reason.

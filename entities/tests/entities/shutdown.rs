@@ -548,14 +548,12 @@ async fn flush_includes_the_running_save_of_a_timer() {
     }
 }
 
-/// Starts a drain of 70 s beside jobs and a handler, and a shutdown a second later. Returns the result of the drain, the number of
-/// finished jobs, and the duration of the shutdown in seconds.
-async fn shut_down_during_a_drain(work: u64, timeout: Option<u64>, is_dropped: bool) -> (usize, usize, u64) {
+/// Starts three jobs and a handler, which each take `work` seconds. Returns their node a second later, and the finished jobs.
+async fn busy_node(cluster: &Cluster, work: u64) -> (Node, mpsc::UnboundedReceiver<()>) {
     use distribute_entities::{Queue, Queues};
 
     const JOBS: Queue<u64> = Queue::new("test.long");
     const WAIT: Method<u64, ()> = Method::new("wait");
-    let cluster = Cluster::new().await;
     let queues = Queues::new(&cluster.seed);
     queues.host(cluster.store.clone()).await.unwrap();
     let node = cluster.node(1).await;
@@ -571,6 +569,14 @@ async fn shut_down_during_a_drain(work: u64, timeout: Option<u64>, is_dropped: b
     }
     tokio::spawn(cluster.seed.call(node.name(), WAIT, work).timeout(secs(200)).into_future());
     sleep(secs(1)).await;
+    (node, finished)
+}
+
+/// Starts a drain of 70 s, and a shutdown a second later. Returns the result of the drain, the number of finished jobs, and the
+/// duration of the shutdown in seconds.
+async fn shut_down_during_a_drain(work: u64, timeout: Option<u64>, is_dropped: bool) -> (usize, usize, u64) {
+    let cluster = Cluster::new().await;
+    let (node, finished) = busy_node(&cluster, work).await;
     let drain = tokio::spawn(node.drain().timeout(secs(70)).into_future());
     sleep(secs(1)).await;
     let began = Instant::now();
@@ -590,4 +596,28 @@ async fn shutdown_waits_for_a_running_drain_unless_it_has_a_timeout() {
     assert!((cut, finished) == (4, 0) && time <= 13, "{cut} {finished} {time}");
     let (cut, finished, time) = shut_down_during_a_drain(150, None, false).await;
     assert!((cut, finished) == (4, 0) && (69..90).contains(&time), "{cut} {finished} {time}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn shutdown_completes_a_drain_that_is_no_longer_polled() {
+    for limit in [secs(70), Duration::MAX] {
+        let cluster = Cluster::new().await;
+        let (node, finished) = busy_node(&cluster, 20).await;
+        let mut drain = node.drain().timeout(limit).into_future();
+        timeout(secs(2), &mut drain).await.unwrap_err();
+        within(secs(18), node.shutdown()).await;
+        assert_eq!((drain.await, finished.len()), (0, 3));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn second_drain_cuts_a_longer_one_only_with_a_timeout() {
+    for (has_timeout, cut, jobs) in [(false, 0, 3), (true, 3, 0)] {
+        let cluster = Cluster::new().await;
+        let (node, finished) = busy_node(&cluster, 20).await;
+        let long = node.drain().timeout(secs(70)).into_future();
+        let short = if has_timeout { node.drain().timeout(secs(3)) } else { node.drain() };
+        let (long, _) = tokio::join!(biased; long, async { short.await });
+        assert_eq!((long, finished.len()), (cut, jobs));
+    }
 }

@@ -3,6 +3,7 @@
 use std::any::Any;
 use std::fmt;
 use std::net::SocketAddr;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Instant;
 
@@ -15,7 +16,7 @@ use crate::api::outline::outline;
 use crate::error::RegistryError;
 use crate::id::{NodeId, NodeName};
 use crate::shared::Shared;
-use crate::shared::lifecycle::Phase;
+use crate::shared::lifecycle::{DrainTime, Phase};
 use crate::util::clock::now;
 use crate::util::tasks::spawn_boxed;
 
@@ -214,7 +215,7 @@ impl Node {
     /// A node has one shutdown. The first call sets its deadline, and later calls only wait for it, regardless of their
     /// timeouts. That also applies to a [`drain`](Self::drain) that starts during the shutdown.
     ///
-    /// If a drain is already running, a shutdown without a timeout of its own first waits for that drain, and then gets its usual
+    /// If a drain is already running, a shutdown without a timeout of its own first waits for the work of that drain, and then gets its usual
     /// time. A shutdown with a timeout cuts the drain.
     ///
     /// The first two phases share the timeout of the operation, which by default is `shutdown_timeout`. The node
@@ -229,6 +230,7 @@ impl Node {
     /// # During the shutdown
     /// An actor can await this method. The node then waits neither for that actor, nor for other actors that wait for
     /// it. Hooks and handlers of methods stop waiting for it: their calls fail, as do their sends to its full mailbox.
+    /// A handler or a job should spawn the shutdown instead, because the node and a running drain would wait for it until their timeouts.
     ///
     /// Other nodes see the names and memberships end with
     /// [`NameChangeReason::NodeLeft`](crate::registry::NameChangeReason::NodeLeft) and
@@ -267,20 +269,27 @@ impl Node {
             let Guard { shared, hooks, .. } = &*node.guard;
             let _exempt = shared.mailboxes.exempt_own_actor();
             hooks.exempt_own_hook();
-            if !has_own_timeout && !shared.lifecycle.drains.is_closed() {
+            shared.lifecycle.is_shutdown_requested.store(true, Ordering::SeqCst);
+            let waits_for_drain = !has_own_timeout && !shared.lifecycle.is_shutting_down();
+            if waits_for_drain && let Some(time) = shared.lifecycle.running_drain() {
                 // The shutdown also follows the drain if this future is dropped.
                 let shutdown = node.shutdown().timeout(timeout);
-                let node = node.clone();
+                let own = node.clone();
                 let follow = async move {
-                    node.guard.shared.drains_ended().await;
+                    own.follow_drain(time).await;
                     shutdown.await;
                 };
                 shared.in_runtime(|| spawn_boxed(follow));
-                shared.drains_ended().await;
+                node.follow_drain(time).await;
             }
             let deadline = now() + timeout;
             shared.shut_down(deadline, node.clone().run_shutdown(deadline)).await;
         })
+    }
+
+    async fn follow_drain(&self, time: DrainTime) {
+        let Guard { shared, hooks, .. } = &*self.guard;
+        shared.follow_drain(hooks.run(shared, time.deadline), time).await;
     }
 
     /// Owns a handle, because the drop of the last one would skip the remaining phases.
@@ -294,6 +303,7 @@ impl Node {
     ///
     /// Returns the number of handlers, actors and jobs that have not ended in time, or that a shutdown has cut. The default
     /// timeout is [`Config::shutdown_timeout`](crate::Config::shutdown_timeout). It applies as in `shutdown`.
+    /// Beside a longer drain, one without a timeout of its own takes that deadline, and one with a timeout cuts the other.
     ///
     /// The node remains a member and keeps its connections. Its mailboxes and actors accept messages and calls to their
     /// addresses. Draining cannot be undone; the node can only be shut down afterwards. Use it if your process has work
@@ -325,11 +335,14 @@ impl Node {
     /// memberships stay withdrawn, and new calls may be rejected. The next drain or shutdown completes the phases.
     pub fn drain(&self) -> Operation<usize> {
         let node = self.clone();
-        Operation::new(self.guard.shared.config.shutdown_timeout, move |timeout| async move {
+        Operation::with_choice(self.guard.shared.config.shutdown_timeout, move |timeout, has_own_timeout| async move {
             let Guard { shared, hooks, .. } = &*node.guard;
-            let deadline = now() + timeout;
+            let own = DrainTime::from_now(timeout);
+            let longer = shared.lifecycle.running_drain().filter(|running| running.deadline > own.deadline);
+            let time = if has_own_timeout { own } else { longer.unwrap_or(own) };
+            let _running = shared.lifecycle.begin_drain(time);
             let _exempt = shared.mailboxes.exempt_own_actor();
-            shared.drain(hooks.run(shared, deadline), deadline).await
+            shared.drain(hooks.run(shared, time.deadline), time).await
         })
     }
 
