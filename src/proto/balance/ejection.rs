@@ -34,6 +34,11 @@ impl Ejection {
         }
     }
 
+    /// Returns whether the member is ejected, or its probe has been due for less than a further ejection.
+    pub(super) fn awaits_probe(&self, now: Instant) -> bool {
+        self.until.is_some_and(|until| now < until + self.duration())
+    }
+
     /// Records the start of a call. Returns whether it is a probe.
     pub(super) fn start_probe(&mut self, now: Instant) -> bool {
         let is_probe = self.until.is_some_and(|until| until <= now);
@@ -66,6 +71,10 @@ impl Ejection {
     }
 
     fn eject(&mut self, now: Instant) {
-        self.until = Some(now + DURATIONS[self.level.saturating_sub(1)]);
+        self.until = Some(now + self.duration());
+    }
+
+    fn duration(&self) -> Duration {
+        DURATIONS[self.level.saturating_sub(1)]
     }
 }

@@ -23,7 +23,7 @@ pub(super) struct KeyedCall {
 #[derive(Debug, Default)]
 pub(super) struct FailingKeys {
     responded: Option<Instant>,
-    /// Digests of the keys whose calls have started and failed since that response.
+    /// Digests of the last keys whose calls have started and failed since that response.
     digests: Vec<u32>,
     ejection: Ejection,
 }
@@ -40,9 +40,9 @@ impl FailingKeys {
                 }
             }
             (Outcome::Failed | Outcome::Panicked, Some(call)) if self.responded <= Some(ticket.start) => {
-                if self.digests.len() < FAILING_KEYS && !self.digests.contains(&call.digest) {
-                    self.digests.push(call.digest);
-                }
+                self.digests.retain(|digest| *digest != call.digest);
+                self.digests.insert(0, call.digest);
+                self.digests.truncate(FAILING_KEYS);
                 if self.digests.len() == FAILING_KEYS {
                     self.ejection.on_failure(ticket.start, call.is_probe, now);
                 }
@@ -50,6 +50,19 @@ impl FailingKeys {
             _ => {}
         }
     }
+
+    /// A key that has failed leaves the probe to the others at first, so that a busy bad key cannot keep them away.
+    fn is_ejected_for(&self, key: Key, now: Instant) -> bool {
+        if self.digests.contains(&digest(key)) {
+            self.ejection.awaits_probe(now)
+        } else {
+            self.ejection.rank(now) != Rank::Good
+        }
+    }
+}
+
+fn digest(key: Key) -> u32 {
+    key.weight() as u32
 }
 
 /// Place of a member in the order of a key. Only the name decides among nodes, so a restarted one gets its keys back.
@@ -73,7 +86,7 @@ impl<K: Clone + Eq + Hash> Balancer<K> {
     pub(crate) fn add_key(&mut self, member: &K, ticket: &mut Ticket, key: Key) {
         let Some(member) = self.members.get_mut(member) else { return };
         let is_probe = member.method(ticket.method, ticket.start).keys.ejection.start_probe(ticket.start);
-        ticket.keyed = Some(KeyedCall { digest: key.weight() as u32, is_probe });
+        ticket.keyed = Some(KeyedCall { digest: digest(key), is_probe });
     }
 
     /// Selects the first member that responds. A relay or a single failure concerns only this caller, so it moves no key. A
@@ -83,6 +96,7 @@ impl<K: Clone + Eq + Hash> Balancer<K> {
         members: impl Iterator<Item = (Place, &'a K)>,
         standing: impl Fn(&K) -> Standing,
         method: MethodKey,
+        key: Key,
         now: Instant,
     ) -> Option<&'a K> {
         let mut best: Option<((bool, Place), &K)> = None;
@@ -94,8 +108,7 @@ impl<K: Clone + Eq + Hash> Balancer<K> {
             }
             let is_ejected = self.members.get(member).is_some_and(|member| {
                 let of_method = member.methods.iter().find(|it| it.key == method);
-                member.ejection.rank(now) == Rank::Bad
-                    || of_method.is_some_and(|it| it.keys.ejection.rank(now) != Rank::Good)
+                member.ejection.rank(now) == Rank::Bad || of_method.is_some_and(|it| it.keys.is_ejected_for(key, now))
             });
             let is_bad = is_ejected || standing(member).is_doubtful;
             if is_better(is_bad) {
@@ -134,7 +147,7 @@ mod tests {
             balancer.end(first, ticket, *outcome, now);
         }
         let places = nodes.iter().map(|node| (Place::new(Key::new("other"), node, None), node));
-        balancer.select_first(places, |_| Standing::default(), method, now) == Some(first)
+        balancer.select_first(places, |_| Standing::default(), method, Key::new("other"), now) == Some(first)
     }
 
     #[test]

@@ -72,3 +72,31 @@ async fn keys_leave_a_broken_member_and_return_after_its_recovery() {
         assert_eq!(call(&nodes[3], 1).await, (usual, 0));
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn busy_bad_key_does_not_keep_the_others_from_a_recovered_member() {
+    for panics in [false, true] {
+        let world = World::new(1);
+        let fault = Fault::new(Mutex::new(|_, _| false));
+        let nodes = start(&world, &fault, panics).await;
+        let (mut usual, _) = call(&nodes[3], 1).await;
+        let (&bad, _) = usual.iter().find(|(_, member)| **member == 1).unwrap();
+        usual.remove(&bad);
+
+        *fault.lock().unwrap() = |member, _| member == 1;
+        let caller = nodes[3].clone();
+        let mut busy = JoinSet::new();
+        busy.spawn(async move {
+            loop {
+                tokio::spawn(caller.call(SERVERS, WHO, KEYS).key(bad).into_future());
+                sleep(millis(30)).await;
+            }
+        });
+        call(&nodes[3], 12).await;
+        *fault.lock().unwrap() = |member, request| member == 1 && request == KEYS;
+        call(&nodes[3], 11).await;
+        let (mut members, _) = call(&nodes[3], 1).await;
+        members.remove(&bad);
+        assert_eq!(members, usual);
+    }
+}

@@ -77,7 +77,7 @@ impl Callees for Route {
                 let now = now.into_std();
                 let nodes = group.nodes.iter().filter(|(node, _)| !tried.contains(node));
                 let places = nodes.map(|(node, _)| (Place::new(*key, node, None), node));
-                let selected = balancer.select_first(places, |node| shared.standing(node, now), method.0, now);
+                let selected = balancer.select_first(places, |node| shared.standing(node, now), method.0, *key, now);
                 Some((selected?.clone(), group.nodes.len()))
             }
             Self::Group(group) => {
@@ -145,6 +145,6 @@ impl Callees for Members<'_> {
         let members = members.filter(|member| !tried.contains(member) && !is_unreached(member.node()));
         let places = members.map(|member| (Place::new(key, member.node(), Some(member.serial())), member));
         let standing = |member: &MailboxId| shared.standing(member.node(), now);
-        Some((balancer.select_first(places, standing, method.0, now)?.clone(), group.members.len()))
+        Some((balancer.select_first(places, standing, method.0, key, now)?.clone(), group.members.len()))
     }
 }
