@@ -37,6 +37,8 @@ pub(super) struct Outcome {
     fit: Fit,
     /// The first one.
     pub(super) violation: Option<Violation>,
+    /// Whether serde would take a number for this variant, and try no later one.
+    is_misread: bool,
 }
 
 pub(super) struct Violation {
@@ -48,6 +50,7 @@ pub(super) struct Violation {
 impl Outcome {
     fn add(&mut self, other: Self) {
         self.fit = self.fit.max(other.fit);
+        self.is_misread |= other.is_misread;
         self.violation = self.violation.take().or(other.violation);
     }
 
@@ -69,7 +72,7 @@ impl Outcome {
     }
 
     fn of_rule(expected: Option<String>) -> Self {
-        Self { fit: Fit::Exact, violation: expected.map(|expected| Violation { path: Vec::new(), expected }) }
+        Self { violation: expected.map(|expected| Violation { path: Vec::new(), expected }), ..Self::default() }
     }
 }
 
@@ -101,10 +104,10 @@ impl<'a> Check<'a> {
         // Within a flattened or tagged type, serde reads a number as the position of a variant.
         if let Some(name) = tag_fields(schema.get("properties")).find(|name| value[name].is_number()) {
             let violation = Violation { path: vec![format!(".{name}")], expected: "the name of a variant".to_owned() };
-            return Ok(Outcome { fit: Fit::Partial, violation: Some(violation) });
+            return Ok(Outcome { fit: Fit::Partial, violation: Some(violation), is_misread: false });
         }
         if !has_type(schema, value) || has_other_tag(schema, value) {
-            return Ok(Outcome { fit: Fit::None, violation: None });
+            return Ok(Outcome { fit: Fit::None, ..Outcome::default() });
         }
         self.depth += 1;
         let mut outcome = self.visit_own(schema, value)?;
@@ -121,9 +124,11 @@ impl<'a> Check<'a> {
 
     fn visit_variants(&mut self, variants: &[Value], value: &Value) -> Result<Outcome, TooComplex> {
         let mut best: Option<Outcome> = None;
-        for variant in variants {
-            let outcome = self.visit(variant, value)?;
-            if outcome.is_valid() {
+        for (position, variant) in variants.iter().enumerate() {
+            let mut outcome = self.visit(variant, value)?;
+            outcome.is_misread |= tag_fields(variant.get("properties")).any(|name| value[name] == position);
+            outcome.is_misread &= has_required_fields(variant, value);
+            if outcome.is_valid() || outcome.is_misread {
                 return Ok(outcome);
             }
             if best.as_ref().is_none_or(|best| outcome.rank() < best.rank()) {
@@ -142,7 +147,12 @@ impl<'a> Check<'a> {
                 Ok(Outcome::of_rule(size.or_else(|| Some(format!("the pattern {}", pattern()?)))))
             }
             Value::Array(items) => self.visit_items(schema, items),
-            Value::Object(fields) => self.visit_fields(schema, fields),
+            Value::Object(fields) => {
+                let fit = if has_required_fields(schema, value) { Fit::Exact } else { Fit::Partial };
+                let mut outcome = self.visit_fields(schema, fields)?;
+                outcome.fit = outcome.fit.max(fit);
+                Ok(outcome)
+            }
             Value::Null | Value::Bool(_) => Ok(Outcome::default()),
         }
     }
@@ -170,10 +180,6 @@ impl<'a> Check<'a> {
     fn visit_fields(&mut self, schema: &Value, fields: &Map<String, Value>) -> Result<Outcome, TooComplex> {
         let size = expected_size(schema, ["minProperties", "maxProperties"], fields.len(), "fields");
         let mut outcome = Outcome::of_rule(size);
-        let mut required = list(&schema["required"]).iter().filter_map(Value::as_str);
-        if !required.all(|name| fields.contains_key(name)) {
-            outcome.fit = Fit::Partial;
-        }
         for (name, field) in fields {
             let mut patterns = schema["patternProperties"].as_object().into_iter().flatten();
             let by_pattern = patterns.find(|(pattern, _)| self.rules.matches(pattern, name)).map(|(_, schema)| schema);
@@ -186,6 +192,11 @@ impl<'a> Check<'a> {
         }
         Ok(outcome)
     }
+}
+
+fn has_required_fields(schema: &Value, value: &Value) -> bool {
+    let mut required = list(&schema["required"]).iter().filter_map(Value::as_str);
+    required.all(|name| value.get(name).is_some())
 }
 
 fn has_type(schema: &Value, value: &Value) -> bool {

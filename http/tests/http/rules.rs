@@ -164,3 +164,43 @@ async fn number_is_no_name_of_a_variant() {
         }
     }
 }
+
+#[tokio::test]
+async fn number_is_no_name_of_a_variant_beside_another_alternative() {
+    #[derive(Deserialize, JsonSchema)]
+    #[serde(tag = "method")]
+    enum Way {
+        Cash,
+        Card { number: u64 },
+    }
+
+    #[derive(Deserialize, JsonSchema)]
+    struct Optional {
+        #[serde(flatten)]
+        way: Option<Way>,
+    }
+
+    #[derive(Deserialize, JsonSchema)]
+    #[serde(untagged)]
+    enum Either {
+        Named(Way),
+        Numbered { method: u8 },
+    }
+
+    let node = node().await;
+    let bridge = bridge(&node).call("optional", async |_, request: Optional| Ok(request.way.is_some()));
+    let router = bridge.call("either", async |_, request: Either| Ok(matches!(request, Either::Named(_)))).router();
+    // serde reads the last two as no `Way`.
+    let bodies = [
+        (json!({ "method": "Cash" }), 200),
+        (json!({ "method": 0 }), 400),
+        (json!({ "method": 1, "number": 5 }), 400),
+        (json!({ "method": 1 }), 200),
+        (json!({ "method": 2 }), 200),
+    ];
+    for route in ["optional", "either"] {
+        for (body, status) in &bodies {
+            assert_eq!(post(&router, route, body).await.status, *status, "{route}: {body}");
+        }
+    }
+}
