@@ -144,6 +144,10 @@ impl Server {
 
 /// Closes a listener. Returns the connections in its queue, which the system would reset with their requests.
 fn close(listener: TcpListener) -> impl Iterator<Item = (TcpStream, SocketAddr)> {
+    #[cfg(target_os = "linux")]
+    if let Err(error) = ignore_new_clients(&listener) {
+        tracing::debug!(target: crate::TARGET, %error, "cannot close the queue of the listener");
+    }
     // tokio may not know yet that a connection waits.
     let listener = listener.into_std().ok();
     let waiting: Vec<_> = std::iter::from_fn(|| listener.as_ref()?.accept().ok()).take(MAX_BACKLOG).collect();
@@ -152,6 +156,28 @@ fn close(listener: TcpListener) -> impl Iterator<Item = (TcpStream, SocketAddr)>
         socket.set_nonblocking(true).ok()?;
         Some((TcpStream::from_std(socket).ok()?, client))
     })
+}
+
+/// Keeps a connection from entering the queue of a listener after the last `accept`. Its client tries again after a second, and is then
+/// refused before it has sent a request.
+#[cfg(target_os = "linux")]
+fn ignore_new_clients(listener: &TcpListener) -> std::io::Result<()> {
+    use socket2::{SockFilter, SockRef};
+
+    // Instructions of the Berkeley Packet Filter, which sees a segment from its TCP header on.
+    const LOAD_BYTE: u16 = 0x30;
+    const SKIP_UNLESS_ANY_BIT: u16 = 0x45;
+    const KEEP_BYTES: u16 = 0x06;
+    const FLAGS_OFFSET: u32 = 13;
+    const SYN: u32 = 0x02;
+
+    // A connection that is just being established inherits the filter, so it must pass all other segments.
+    SockRef::from(listener).attach_filter(&[
+        SockFilter::new(LOAD_BYTE, 0, 0, FLAGS_OFFSET),
+        SockFilter::new(SKIP_UNLESS_ANY_BIT, 0, 1, SYN),
+        SockFilter::new(KEEP_BYTES, 0, 0, 0),
+        SockFilter::new(KEEP_BYTES, 0, 0, u32::MAX),
+    ])
 }
 
 #[cfg(unix)]
