@@ -70,7 +70,8 @@ fn of_host(host: &HostStats, all: &[HostStats]) -> Vec<Finding> {
             add(Warning, "entities-host-failed", listed.node.name(), "it does not renew its lease".to_owned(), advice);
         } else if !listed.is_member {
             let text = "it uses the store, but other hosts do not see it as a live member".to_owned();
-            let advice = "Look for a partition, or for another cluster that uses the same store.";
+            let advice = "After a crash or a restore, this ends within a lease. Otherwise look for a partition, or for \
+                          another cluster that uses the same store.";
             add(Problem, "entities-foreign-host", listed.node.name(), text, advice);
         }
     }

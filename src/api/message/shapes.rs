@@ -144,7 +144,7 @@ impl Shapes {
     ///
     /// A renamed method of an actor counts as incompatible, because it cannot be distinguished from a replaced one. The
     /// check does not see:
-    /// - the version of a message behind a type alias, or within a type without `derive(Message)`;
+    /// - the version of a message behind a type alias, with `#[serde(transparent)]`, or within a type without `derive(Message)`;
     /// - validation by a type, as when a `String` becomes a `Uuid` or a list an `Option`;
     /// - the types of the [`ReplyTo`](crate::ReplyTo)s and [`Address`](crate::Address)es in a message, unless you add
     ///   them with [`message`](Self::message);
