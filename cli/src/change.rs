@@ -185,9 +185,7 @@ pub(crate) async fn drain(
     output: &Output,
 ) -> Result<(), Failure> {
     let node = cluster.find(&[node.to_owned()]).await?.remove(0);
-    if !force {
-        store::check_drain(cluster, &node).await?;
-    }
+    let other_voters = if force { Vec::new() } else { store::check_drain(cluster, &node).await? };
     let wait = Duration::from_secs(wait.into());
     // Leaderships end before the handlers, within the duration of a lease.
     let limit = wait + STEP_TIMEOUT;
@@ -203,6 +201,7 @@ pub(crate) async fn drain(
         let running = tokio::time::timeout(limit, done.recv()).await.ok().flatten();
         running.ok_or_else(|| failed(&node, "has not reported the end of its handlers".to_owned()))?
     };
+    store::check_quorum(cluster, &node, other_voters).await?;
     output.line(&json!({ "node": node, "running": running }), |_| match running {
         0 => format!("{node} is drained and can be stopped"),
         running => format!("{node} is drained, but {running} handlers or jobs have not ended in time"),

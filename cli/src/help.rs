@@ -113,7 +113,7 @@ Without a quorum, the table has the view of the voters that respond.
 Columns:
   ROLE    `leader` or `follower` for a voter. A `learner` receives the state, and does not vote yet.
           A node `outside` has a file that the store does not use. A `failed` node cannot use its
-          file, and a `missing` one does not respond.
+          file, and a `missing` one is drained or does not respond.
   BEHIND  The entries that another voter has applied, and this one has not. A few are normal.
   STATE   The size of the data and of its indexes.
   LOG     The size of the recent writes, with which other voters catch up.

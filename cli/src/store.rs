@@ -15,7 +15,7 @@ use crate::output::{FAILED, Failure, Output, explain, natural, size, warn};
 
 #[derive(clap::Subcommand)]
 pub(crate) enum StoreCommand {
-    /// Lists the voters, with their roles, sizes and free space. Exits with 1 if the store cannot serve.
+    /// Lists the voters, with their roles, sizes and free space. Exits with 1 if the store has no quorum or no leader.
     #[command(after_long_help = help::STORE_STATUS)]
     Status,
     /// Writes a backup with each write that was confirmed before. Needs a quorum, and `Config::management` on a voter.
@@ -47,8 +47,11 @@ const ROUNDS: usize = 3;
 /// Asks those of the nodes that have a file, and all nodes that their statuses name.
 pub(crate) async fn survey(cluster: &Cluster, nodes: Vec<NodeName>) -> Result<Overview, Failure> {
     let with_files = each(nodes, async |node| has_file(cluster, node).await).await;
-    let mut unasked: Vec<_> = with_files.into_iter().filter(|(_, has_file)| *has_file).map(|(node, _)| node).collect();
-    let mut overview = Overview::default();
+    let nodes = with_files.into_iter().filter(|(_, has_file)| *has_file).map(|(node, _)| node).collect();
+    complete(cluster, Overview::default(), nodes).await
+}
+
+async fn complete(cluster: &Cluster, mut overview: Overview, mut unasked: Vec<NodeName>) -> Result<Overview, Failure> {
     for _ in 0..ROUNDS {
         for (node, status) in each(unasked, async |node| cluster.ask(node, STATUS, ()).await).await {
             let status = match status {
@@ -116,12 +119,39 @@ fn status(overview: &Overview, output: &Output) -> Result<(), Failure> {
     done
 }
 
-/// Fails if the store needs this node for its quorum.
-pub(crate) async fn check_drain(cluster: &Cluster, node: &NodeName) -> Result<(), Failure> {
-    let Some(absent) = survey(cluster, vec![node.clone()]).await?.absent_beside(node) else { return Ok(()) };
+/// Fails if the store needs this node for its quorum. Returns the other voters that must keep that quorum.
+pub(crate) async fn check_drain(cluster: &Cluster, node: &NodeName) -> Result<Vec<NodeName>, Failure> {
+    let mut overview = Overview::default();
+    match cluster.ask(node, STATUS, ()).await {
+        Ok(status) => overview.add(node.clone(), Ok(status)),
+        Err(Unanswered::Off | Unanswered::Draining) => return Ok(Vec::new()),
+        Err(_) if !is_used(cluster).await? => return Ok(Vec::new()),
+        Err(error) => {
+            let reason =
+                format!("{node} {error}, and may be a voter of the replicated store; try again, or use --force");
+            return Err(Failure::Failed(FAILED, reason));
+        }
+    }
+    let others = Vec::from_iter(overview.unasked());
+    let overview = complete(cluster, overview, others.clone()).await?;
+    let Some(absent) = overview.absent_beside(node) else {
+        return Ok(if overview.keeps_quorum() { others } else { Vec::new() });
+    };
     let cause = if absent.is_empty() { "its voters are changing".to_owned() } else { format!("it lacks {absent}") };
     let reason = format!(
         "the replicated store would have no quorum without {node}, because {cause}; wait until `distribute doctor` succeeds, or use --force"
+    );
+    Err(Failure::Failed(FAILED, reason))
+}
+
+/// Fails if another tool has drained a voter at the same time, so that both have passed [`check_drain`].
+pub(crate) async fn check_quorum(cluster: &Cluster, drained: &NodeName, others: Vec<NodeName>) -> Result<(), Failure> {
+    if others.is_empty() || complete(cluster, Overview::default(), others).await?.keeps_quorum() {
+        return Ok(());
+    }
+    let reason = format!(
+        "{drained} is drained, but another voter has left meanwhile, so the replicated store has no quorum; restart {drained} now, \
+         with its files"
     );
     Err(Failure::Failed(FAILED, reason))
 }

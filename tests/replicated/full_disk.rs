@@ -11,7 +11,7 @@ use tokio::time::sleep;
 
 use crate::load::Load;
 use crate::signals::download;
-use crate::site::{CLIENT, Site, VOTERS, claim_shards, save};
+use crate::site::{CLIENT, Site, VOTERS, claim_shards, name, save};
 
 const JOBS: Queue<Bytes> = Queue::new("test.jobs");
 
@@ -46,6 +46,9 @@ async fn one_full_disk_stops_no_write_and_its_voter_returns() {
         save(&site.store(CLIENT), &key.to_string(), 1, 1 << 20).await.unwrap();
     }
     site.await_stall(leader, "free space on its disk").await;
+    let overview = site.overview().await;
+    assert_eq!(overview.absent_beside(&name(leader % 3 + 1)), Some(name(leader).to_string()));
+    assert_eq!(overview.absent_beside(&name(leader)), None);
     fs::remove_file(filler).unwrap();
     site.settle().await;
     site.assert_equal_states(&VOTERS).await;

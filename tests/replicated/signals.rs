@@ -146,8 +146,10 @@ async fn stopped_voter_is_a_fault_at_once_and_the_others_must_not_drain() {
     for pause in [millis(1), secs(20)] {
         sleep(pause).await;
         assert_eq!(site.overview().await.absent_beside(&name(1)), Some(name(2).to_string()));
+        assert!(site.overview().await.keeps_quorum());
     }
     site.stop(&[3]).await;
+    assert!(!site.overview().await.keeps_quorum());
     assert_eq!(roles(&site).await, [Role::Follower, Role::Missing, Role::Missing]);
     assert!(kinds_of_faults(&site).await.contains(&FaultKind::Outage));
 }

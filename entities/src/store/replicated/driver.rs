@@ -279,8 +279,7 @@ impl Driver {
             }
         };
         found.extend(self.rival_store(&own));
-        let mut changes =
-            store.map_or_else(Vec::new, |store| faults::of_list(store, "this node", &own.report.list, statuses));
+        let mut changes = store.and_then(|store| self.list_differences(store, &own, statuses)).unwrap_or_default();
         // An operator stops the removed voters when the health is clean, so each change but the first must show at once.
         if statuses.adopted_store().is_none() {
             found.append(&mut changes);
@@ -290,6 +289,13 @@ impl Driver {
             found.clear();
         }
         [found, changes].concat()
+    }
+
+    fn list_differences(&self, store: StoreId, own: &Status, statuses: &Statuses) -> Option<Vec<String>> {
+        // At a start, only the file has the members.
+        let applied = self.members.as_ref().filter(|members| !members.voters.is_empty());
+        let members = statuses.foremost(store).map(|foremost| &foremost.members).or(applied)?;
+        Some(faults::of_list(store, "this node", &own.report.list, members, statuses))
     }
 
     fn rival_store(&mut self, own: &Status) -> Option<String> {

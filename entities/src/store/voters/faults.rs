@@ -61,9 +61,8 @@ pub(crate) fn of_members(store: StoreId, statuses: &Statuses, expected: Expected
 }
 
 /// Returns the reasons why the voters of a store differ from the list of a node.
-pub(crate) fn of_list(store: StoreId, node: &str, list: &List, statuses: &Statuses) -> Vec<String> {
-    let Some(foremost) = statuses.foremost(store) else { return Vec::new() };
-    let voters = foremost.members.voter_names();
+pub(crate) fn of_list(store: StoreId, node: &str, list: &List, members: &Members, statuses: &Statuses) -> Vec<String> {
+    let voters = members.voter_names();
     if voters == *list {
         return Vec::new();
     }

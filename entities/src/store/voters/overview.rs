@@ -75,6 +75,12 @@ impl Overview {
         Some((store, &self.0.foremost(store)?.members))
     }
 
+    /// Returns whether a quorum runs without the voters that are leaving.
+    pub fn keeps_quorum(&self) -> bool {
+        let Some((store, members)) = self.members() else { return false };
+        members.has_quorum(|id| self.0.running(store, members, id).is_some_and(|voter| !voter.is_leaving()))
+    }
+
     pub fn has_quorum(&self) -> bool {
         self.0.adopted_store().is_some_and(|store| self.0.has_quorum(store))
     }
@@ -133,8 +139,9 @@ impl Overview {
         for (node, status) in self.0.iter() {
             lists.entry(&status.report.list).or_default().push(node);
         }
+        let Some((_, members)) = self.members() else { return found };
         for (list, nodes) in lists {
-            let differences = faults::of_list(store, &joined(nodes), list, &self.0);
+            let differences = faults::of_list(store, &joined(nodes), list, members, &self.0);
             found.extend(differences.into_iter().map(|text| (FaultKind::List, text)));
         }
         found
@@ -152,13 +159,17 @@ impl Overview {
     }
 
     /// Returns the absent voters if the store would lack a quorum without this node. Returns `None` for the only voter.
+    ///
+    /// Another voter that is full or stalled counts as absent, because it accepts no new data.
     pub fn absent_beside(&self, node: &NodeName) -> Option<String> {
         let store = self.0.get(node)?.report.content.store()?;
         let VoterStatus { members, .. } = self.0.foremost(store)?;
-        let stays = |id| self.0.running(store, members, id).is_some_and(|voter| !voter.is_leaving());
+        let running = |id| self.0.running(store, members, id);
+        let stays = |id| running(id).is_some_and(|voter| !voter.is_leaving());
+        let is_fit = |id| running(id).is_some_and(|voter| voter.is_fit);
         let is_needed = members.voting().any(|(id, name)| name == node && stays(id))
-            && !members.has_quorum(|id| stays(id) && members.nodes.get(&id) != Some(node));
-        let absent = members.voting().filter(|(id, _)| !stays(*id)).map(|(_, name)| name);
+            && !members.has_quorum(|id| is_fit(id) && members.nodes.get(&id) != Some(node));
+        let absent = members.voting().filter(|(id, name)| *name != node && !is_fit(*id)).map(|(_, name)| name);
         (is_needed && members.voter_names().len() > 1).then(|| joined(absent))
     }
 }
