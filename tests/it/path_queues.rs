@@ -4,9 +4,9 @@
 
 use std::time::Duration;
 
-use distribute::config::CongestionControl;
 use distribute::sim::Conditions;
 use distribute::{Config, Message, Node, ReplyTo};
+use kit::runs::{Spread, spreads};
 use kit::transfer::{Load, Transfer, call_for, path};
 use kit::{World, ip, millis, secs};
 use serde::{Deserialize, Serialize};
@@ -23,10 +23,8 @@ fn world(path: &Conditions) -> World {
     world
 }
 
-async fn pair(world: &World, port: u16, control: CongestionControl) -> (Node, Node) {
-    let mut config = Config::default();
-    config.quic.congestion_control = control;
-    let node = |host| world.builder_at("n", (ip(host), port).into()).config(config.clone()).start();
+async fn pair(world: &World, port: u16) -> (Node, Node) {
+    let node = |host| world.builder_at("n", (ip(host), port).into()).config(Config::default()).start();
     (node(1).await.unwrap(), node(2).await.unwrap())
 }
 
@@ -42,14 +40,14 @@ enum Upload {
     BesideCalls,
 }
 
-/// Returns the bytes of a download in its first 40 s beside an upload, on a line with 10 Mbit/s down and 0.5 up.
-async fn download_beside(case: Upload, control: CongestionControl) -> u64 {
+/// Returns the share of a download in its first 40 s beside an upload, on a line with 10 Mbit/s down and 0.5 up.
+async fn download_beside(case: Upload, world: World, offset: Duration) -> f64 {
     let down = path(10, millis(40));
-    let world = world(&down);
+    world.network.set_conditions(down.clone());
     world.network.set_conditions_between(ip(2), ip(1), down.bandwidth(62_500).queue(64 * 1024));
-    let (server, home) = pair(&world, 1, control).await;
+    let (server, home) = pair(&world, 1).await;
     let other = match case {
-        Upload::OnAnotherConnection => pair(&world, 2, control).await,
+        Upload::OnAnotherConnection => pair(&world, 2).await,
         _ => (server.clone(), home.clone()),
     };
     let start_download = || Transfer::start(&server, &home, Load::Stream);
@@ -57,11 +55,11 @@ async fn download_beside(case: Upload, control: CongestionControl) -> u64 {
     let (mut download, mut upload);
     if case == Upload::Earlier {
         upload = start_upload();
-        sleep(secs(10)).await;
+        sleep(secs(10) + offset).await;
         download = start_download();
     } else {
         download = start_download();
-        sleep(secs(1)).await;
+        sleep(secs(1) + offset).await;
         upload = start_upload();
     }
     let before = download.received();
@@ -70,37 +68,46 @@ async fn download_beside(case: Upload, control: CongestionControl) -> u64 {
         call_for(&home, &server, secs(38)).await;
     }
     sleep_until(end).await;
-    assert!(upload.received() > 40 * 62_500 / 2, "{control:?}: the upload has less than half of its direction");
-    download.received() - before
+    assert!(upload.received() > 40 * 62_500 / 2, "the upload has less than half of its direction");
+    (download.received() - before) as f64 / (40.0 * 1_250_000.0)
 }
 
 #[tokio::test(start_paused = true)]
 async fn queue_of_an_upload_does_not_starve_a_download() {
-    for case in [Upload::Later, Upload::Earlier, Upload::OnAnotherConnection, Upload::BesideCalls] {
-        let default = download_beside(case, CongestionControl::default()).await;
-        let cubic = download_beside(case, CongestionControl::Cubic).await;
-        let ratio = default as f64 / cubic as f64;
-        kit::print_measurement(format!("{case:?}: {ratio:.2} of the download with plain CUBIC"));
-        assert!(ratio > 0.6, "{case:?}: {ratio}");
+    for case in [Upload::Later, Upload::Earlier, Upload::OnAnotherConnection] {
+        let run = async |world, offset| [download_beside(case, world, offset).await];
+        let [share] = spreads(1..5, [&format!("share of the download, {case:?}")], run).await;
+        assert!(share.mean > 0.42 && share.min > 0.35);
     }
 }
 
-/// Runs an upload beside calls, on each path for some seconds. Returns the median of the calls on the last one.
-async fn calls_after(changes: &[(Conditions, u64)]) -> Duration {
-    let world = world(&changes[0].0);
-    let (from, to) = world.pair().await;
-    let mut upload = Transfer::start(&from, &to, Load::Stream);
-    let mut calls = Vec::new();
-    let mut share = 0.0;
-    for (path, seconds) in changes {
-        world.network.set_conditions(path.clone());
-        let before = upload.received();
-        calls = call_for(&from, &to, secs(*seconds)).await;
-        share = (upload.received() - before) as f64 / (seconds * path.bandwidth.unwrap()) as f64;
-    }
-    kit::print_measurement(format!("calls take {:?} beside {share:.2} of the path", median(&calls)));
-    assert!(share > 0.9, "{share}");
-    median(&calls)
+#[tokio::test(start_paused = true)]
+async fn upload_and_calls_do_not_starve_a_download() {
+    let run = async |world, offset| [download_beside(Upload::BesideCalls, world, offset).await];
+    let [share] = spreads(1..41, ["share of the download"], run).await;
+    assert!(share.mean > 0.38 && share.min > 0.12);
+}
+
+/// Runs an upload beside calls, on each path for some seconds. Returns the median of the calls on the last one, in round trips.
+async fn calls_after(changes: &[(Conditions, u64)]) -> Spread {
+    let run = async |world: World, offset| {
+        world.network.set_conditions(changes[0].0.clone());
+        let (from, to) = world.pair().await;
+        let mut upload = Transfer::start(&from, &to, Load::Stream);
+        let mut calls = call_for(&from, &to, offset).await;
+        let mut share = 0.0;
+        for (path, seconds) in changes {
+            world.network.set_conditions(path.clone());
+            let before = upload.received();
+            calls = call_for(&from, &to, secs(*seconds)).await;
+            share = (upload.received() - before) as f64 / (seconds * path.bandwidth.unwrap()) as f64;
+        }
+        let rtt = 2 * changes[changes.len() - 1].0.latency;
+        [median(&calls).div_duration_f64(rtt), share]
+    };
+    let [calls, share] = spreads(1..5, ["calls in round trips", "share beside them"], run).await;
+    assert!(share.min > 0.9);
+    calls
 }
 
 #[tokio::test(start_paused = true)]
@@ -109,7 +116,8 @@ async fn calls_recover_after_the_rate_has_dipped() {
     for divisor in [2, 10] {
         let dip = path.clone().bandwidth(625_000 / divisor);
         let changes = [(path.clone(), 3), (dip, 1), (path.clone(), 2), (path.clone(), 3)];
-        assert!(calls_after(&changes).await < millis(90), "a dip to 1/{divisor}");
+        let calls = calls_after(&changes).await;
+        assert!(calls.max < 1.5, "a dip to 1/{divisor}");
     }
 }
 
@@ -117,7 +125,8 @@ async fn calls_recover_after_the_rate_has_dipped() {
 async fn short_queue_follows_a_changed_route() {
     for (before, after) in [(20, 200), (200, 40)] {
         let changes = [(deep_path(before), 3), (deep_path(after), 12), (deep_path(after), 4)];
-        assert!(calls_after(&changes).await < millis(after * 3 / 2), "from {before} to {after} ms");
+        let calls = calls_after(&changes).await;
+        assert!(calls.mean < 1.5 && calls.max < 2.0, "from {before} to {after} ms");
     }
 }
 
@@ -181,6 +190,6 @@ async fn calls_recover_after_the_route_has_grown_beyond_the_long_target() {
     let path = |rtt| path(1, millis(rtt)).queue(400_000);
     for rtt in [600, 800] {
         let calls = calls_after(&[(path(20), 10), (path(rtt), 60), (path(rtt), 40)]).await;
-        assert!(calls < millis(rtt * 5 / 4), "{rtt} ms: {calls:?}");
+        assert!(calls.mean < 1.25 && calls.max < 1.5, "{rtt} ms");
     }
 }

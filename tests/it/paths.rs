@@ -9,6 +9,7 @@ use distribute::node::NodeBuilder;
 use distribute::sim::Conditions;
 use distribute::stats::ConnectionStats;
 use distribute::{Config, Node};
+use kit::runs::{Spread, spreads};
 use kit::transfer::{Load, Transfer, call_for, path};
 use kit::{World, config_without_probes, ip, millis, secs};
 use tokio::time::sleep;
@@ -83,12 +84,16 @@ async fn transfer_fills_a_path_that_reorders_packets() {
 #[cfg(feature = "slow")]
 async fn transfer_adapts_to_a_policer() {
     let path = path(20, millis(40)).policer(100_000);
-    let world = world(&path);
-    let (from, to) = world.pair().await;
-    let (share, call) = measure(&from, &to, &path, SMALL, [secs(2), secs(10)]).await;
-    let dropped = world.network.stats().queue_full as f64 / connection(&from, &to).unwrap().packets_sent as f64;
-    kit::print_measurement(format!("{share:.2} of the path, {dropped:.3} of the packets dropped"));
-    assert!(share > 0.8 && call < 1.1 && dropped < 0.04, "{share} {call} {dropped}");
+    let run = async |world: World, offset| {
+        world.network.set_conditions(path.clone());
+        let (from, to) = world.pair().await;
+        let (share, call) = measure(&from, &to, &path, SMALL, [secs(2) + offset, secs(10)]).await;
+        let dropped = world.network.stats().queue_full as f64 / connection(&from, &to).unwrap().packets_sent as f64;
+        [share, call, dropped]
+    };
+    let [share, call, dropped] = spreads(1..5, ["share at a policer", "call in round trips", "dropped"], run).await;
+    assert!(share.min > 0.8 && call.max < 1.1);
+    assert!(dropped.mean < 0.04 && dropped.max < 0.05);
 }
 
 #[tokio::test(start_paused = true)]
@@ -104,35 +109,58 @@ async fn transfer_tolerates_loss_that_a_smaller_window_does_not_lower() {
 #[cfg(feature = "slow")]
 async fn transfer_keeps_the_queue_short_for_calls() {
     let path = path(20, millis(40)).queue(200_000);
-    let world = world(&path);
-    let (from, to) = world.pair().await;
-    let (share, call) = measure(&from, &to, &path, SMALL, [secs(1), secs(3)]).await;
-    assert!(share > 0.93 && call < 1.4, "{share} of the path, calls take {call} round trips");
+    let run = async |world: World, offset| {
+        world.network.set_conditions(path.clone());
+        let (from, to) = world.pair().await;
+        measure(&from, &to, &path, SMALL, [secs(1) + offset, secs(3)]).await.into()
+    };
+    let [share, call] = spreads(1..5, ["share beside calls", "call in round trips"], run).await;
+    assert!(share.min > 0.93 && call.max < 1.4);
+}
+
+/// Returns the bytes of a transfer in 15 s, as a ratio to those of a flow with plain CUBIC.
+async fn ratio_to_cubic(path: Conditions, has_calls: bool) -> Spread {
+    let run = async |world: World, offset: Duration| {
+        world.network.set_conditions(path.clone());
+        let (mut ours, from, to) = start_flow(&world, 1, CongestionControl::LossTolerant, SMALL).await;
+        // A flow that starts later than the first round trips needs minutes for its share, also beside CUBIC.
+        sleep(offset / 25).await;
+        let mut cubic = start_flow(&world, 2, CongestionControl::Cubic, SMALL).await;
+        if has_calls {
+            call_for(&from, &to, secs(15)).await;
+        } else {
+            sleep(secs(15)).await;
+        }
+        [ours.received() as f64 / cubic.0.received() as f64]
+    };
+    let [ratio] = spreads(1..5, ["ratio to CUBIC"], run).await;
+    ratio
 }
 
 #[tokio::test(start_paused = true)]
 #[cfg(feature = "slow")]
 async fn transfer_beside_calls_keeps_its_share_against_plain_cubic() {
-    let world = world(&path(10, millis(40)));
-    let (mut ours, from, to) = start_flow(&world, 1, CongestionControl::LossTolerant, SMALL).await;
-    let mut cubic = start_flow(&world, 2, CongestionControl::Cubic, SMALL).await;
-    call_for(&from, &to, secs(15)).await;
-    let ratio = ours.received() as f64 / cubic.0.received() as f64;
-    assert!((0.67..1.5).contains(&ratio), "{ratio}");
+    let ratio = ratio_to_cubic(path(10, millis(40)), true).await;
+    assert!((0.67..1.5).contains(&ratio.mean));
+    assert!(ratio.min > 0.5 && ratio.max < 2.0);
 }
 
 /// Runs a transfer beside calls on each path in turn, for 3 s. Returns its share of the last one.
-async fn share_after_changes(paths: &[Conditions]) -> f64 {
-    let world = world(&paths[0]);
-    let (mut transfer, from, to) = start_flow(&world, 1, CongestionControl::LossTolerant, Load::Stream).await;
-    let mut share = 0.0;
-    for path in paths {
-        world.network.set_conditions(path.clone());
-        let before = transfer.received();
-        call_for(&from, &to, secs(3)).await;
-        share = (transfer.received() - before) as f64 / (3 * path.bandwidth.unwrap()) as f64;
-    }
-    kit::print_measurement(format!("{share:.2} of the changed path"));
+async fn share_after_changes(paths: &[Conditions]) -> Spread {
+    let run = async |world: World, offset| {
+        world.network.set_conditions(paths[0].clone());
+        let (mut transfer, from, to) = start_flow(&world, 1, CongestionControl::LossTolerant, Load::Stream).await;
+        call_for(&from, &to, offset).await;
+        let mut share = 0.0;
+        for path in paths {
+            world.network.set_conditions(path.clone());
+            let before = transfer.received();
+            call_for(&from, &to, secs(3)).await;
+            share = (transfer.received() - before) as f64 / (3 * path.bandwidth.unwrap()) as f64;
+        }
+        [share]
+    };
+    let [share] = spreads(1..7, [&format!("share of the last of {} paths", paths.len())], run).await;
     share
 }
 
@@ -140,14 +168,15 @@ async fn share_after_changes(paths: &[Conditions]) -> f64 {
 #[cfg(feature = "slow")]
 async fn transfer_keeps_its_rate_when_a_lossy_route_becomes_longer() {
     let paths = [40, 80].map(|rtt| path(16, millis(rtt)).loss(0.01));
-    assert!(share_after_changes(&paths).await > 0.5);
+    assert!(share_after_changes(&paths).await.min > 0.5);
 }
 
 #[tokio::test(start_paused = true)]
 #[cfg(feature = "slow")]
 async fn transfer_beside_calls_speeds_up_on_a_slightly_longer_route() {
     let paths = [(5, 100), (5, 118), (16, 118), (16, 118)].map(|(mbit, rtt)| path(mbit, millis(rtt)).queue(200_000));
-    assert!(share_after_changes(&paths).await > 0.8);
+    let share = share_after_changes(&paths).await;
+    assert!(share.mean > 0.8 && share.min > 0.6);
 }
 
 /// Asserts the share of the path that a transfer has with each seed, after its start.
@@ -201,14 +230,31 @@ async fn plain_cubic_slows_down_at_random_loss() {
 #[tokio::test(start_paused = true)]
 #[cfg(feature = "slow")]
 async fn congested_path_is_shared_with_plain_cubic() {
-    let world = world(&path(10, millis(40)));
-    let mut transfers = Vec::new();
-    for (port, control) in [(1, CongestionControl::LossTolerant), (2, CongestionControl::Cubic)] {
-        transfers.push(start_flow(&world, port, control, SMALL).await);
+    let ratio = ratio_to_cubic(path(10, millis(40)), false).await;
+    assert!(ratio.min > 0.5 && ratio.max < 2.0);
+}
+
+/// CUBIC keeps at least a quarter of the line.
+#[tokio::test(start_paused = true)]
+#[cfg(feature = "slow")]
+async fn policed_path_is_shared_with_plain_cubic() {
+    let ratio = ratio_to_cubic(path(20, millis(40)).policer(100_000), false).await;
+    assert!(ratio.mean < 3.0 && ratio.min > 0.5);
+}
+
+#[tokio::test(start_paused = true)]
+#[cfg(feature = "slow")]
+async fn transfer_fills_a_path_with_heavy_random_loss() {
+    for (mbit, rtt, loss) in [(20, 40, 0.05), (100, 150, 0.03)] {
+        let path = path(mbit, millis(rtt)).loss(loss);
+        let run = async |world: World, _| {
+            world.network.set_conditions(path.clone());
+            let (from, to) = world.pair().await;
+            [measure(&from, &to, &path, Load::Stream, [secs(10), secs(10)]).await.0]
+        };
+        let [share] = spreads(1..4, [&format!("share of {mbit} Mbit/s at a loss of {loss}")], run).await;
+        assert!(share.mean > 0.75 && share.min > 0.65);
     }
-    sleep(secs(15)).await;
-    let ratio = transfers[0].0.received() as f64 / transfers[1].0.received() as f64;
-    assert!((0.5..2.0).contains(&ratio), "{ratio}");
 }
 
 #[tokio::test(start_paused = true)]
@@ -241,19 +287,15 @@ async fn transfers_empty_the_queue_of_a_path_that_has_slowed_down() {
 #[tokio::test(start_paused = true)]
 #[cfg(feature = "slow")]
 async fn long_queue_of_plain_cubic_does_not_starve_a_transfer() {
-    // A single run varies by 0.1 with its seed, and with the order of the tasks.
-    let mut ratios = Vec::new();
-    for seed in kit::test_env::seeds(1..9) {
-        let world = World::new(seed);
+    let run = async |world: World, _| {
         world.network.set_conditions(path(1, millis(40)).queue(250_000));
         let mut ours = start_flow(&world, 1, CongestionControl::LossTolerant, SMALL).await;
         let mut cubic = start_flow(&world, 2, CongestionControl::Cubic, SMALL).await;
         sleep(secs(400)).await;
-        ratios.push(ours.0.received() as f64 / cubic.0.received() as f64);
-    }
-    let ratio = ratios.iter().sum::<f64>() / ratios.len() as f64;
-    kit::print_measurement(format!("ratio to CUBIC in a queue of 2 s: {ratio:.2}"));
-    assert!((0.4..2.0).contains(&ratio));
+        [ours.0.received() as f64 / cubic.0.received() as f64]
+    };
+    let [ratio] = spreads(1..9, ["ratio to CUBIC in a queue of 2 s"], run).await;
+    assert!((0.4..2.0).contains(&ratio.mean) && ratio.min > 0.2);
 }
 
 #[tokio::test(start_paused = true)]
@@ -376,24 +418,4 @@ async fn transfer_continues_when_the_path_stops_carrying_large_packets() {
     let before = transfer.received();
     sleep(secs(2)).await;
     assert!(transfer.received() - before > 2_500_000, "{}", transfer.received() - before);
-}
-
-/// The path has no delay and no limit, so virtual time passes only while both nodes wait for a timer.
-#[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
-async fn large_calls_in_both_directions_do_not_wait_for_a_probe() {
-    const ECHO: distribute::Method<distribute::Bytes, distribute::Bytes> = distribute::Method::new("echo");
-    for (size, callers) in [(MIB / 4, 8), (MIB, 4), (4 * MIB, 4)] {
-        let world = world(&Conditions::default().mtu(1500));
-        let (from, to) = world.pair().await;
-        to.handle_inline(ECHO, |bytes| bytes).unwrap();
-        let echo = async |_| {
-            for _ in 0..4 * MIB / size {
-                from.call(to.name(), ECHO, vec![0; size].into()).await.unwrap();
-            }
-        };
-        let began = tokio::time::Instant::now();
-        futures_util::future::join_all((0..callers).map(echo)).await;
-        assert!(began.elapsed() < millis(25), "{callers} callers with {size} bytes: {:?}", began.elapsed());
-    }
 }

@@ -19,6 +19,7 @@ pub mod ports;
 pub mod process;
 pub mod proxy;
 pub mod recorder;
+pub mod runs;
 mod sessions;
 pub mod test_env;
 pub mod transfer;
