@@ -76,7 +76,9 @@ impl Limit {
 
     /// Returns whether the path has slowed down, so that the best rate is no measure any more.
     pub(super) fn is_outdated(&self, sample: Sample, target: Target) -> bool {
-        sample.least_rtt > self.least_rtt.max(target.rtt).mul_f64(MARGIN)
+        // If both sides send, the least RTT jumps. A new start would only forget the slow rounds of a limit that cannot fall.
+        let can_fall = target.length == Length::Long || self.fitting > EFFICIENT_PACKETS * sample.mtu as f64;
+        can_fall && sample.least_rtt > self.least_rtt.max(target.rtt).mul_f64(MARGIN)
     }
 
     pub(super) fn adapt(&mut self, round: Round, target: Target) -> Verdict {
@@ -101,9 +103,9 @@ impl Limit {
         }
     }
 
-    /// Returns the limit with which the long target takes over from the short one.
+    /// Returns the limit with which the long target takes over from the short one. That has kept the best rate too low.
     pub(super) fn widen_to(self, long: Target) -> Self {
-        let fitting = self.wanted.max(long.bytes_at(self.best_rate));
+        let fitting = self.wanted.max(MAX_GROWTH * long.bytes_at(self.best_rate));
         Self { wanted: fitting, fitting, slow_rounds: 0, ..self }
     }
 

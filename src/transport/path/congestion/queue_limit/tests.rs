@@ -159,7 +159,7 @@ fn path_that_slows_down_lifts_nothing() {
 fn lift_of_the_short_target_leaves_the_long_one() {
     let mut sender = Sender::new(40, true);
     sender.fail(200);
-    assert_eq!(sender.round(50, 100), Some(800), "the best rate for the time of the long target");
+    assert_eq!(sender.round(50, 100), Some(1600), "twice the best rate for the time of the long target");
     sender.fail(600);
     assert_eq!(sender.round(400, 2000), None);
 }
@@ -192,4 +192,16 @@ fn short_target_follows_a_delay_that_no_limit_removes() {
     assert_eq!([237, 250].map(|rtt| sender.round(400, rtt)), [None, Some(360)]);
     // The downward probe continues as long as it finds a shorter RTT.
     assert_eq!(sender.round(320, 160), Some(270));
+}
+
+#[test]
+fn jump_of_the_rtt_starts_a_short_limit_anew_only_if_it_can_fall() {
+    for (packets, is_lifted) in [(28, true), (29, false)] {
+        let mut sender = Sender::new(40, true);
+        sender.round(packets, 80);
+        for _ in 0..SLOW_ROUNDS {
+            sender.round(16, 200);
+        }
+        assert_eq!(sender.is_lifted(), is_lifted, "{packets} packets");
+    }
 }
