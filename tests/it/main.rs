@@ -77,6 +77,7 @@ mod shapes;
 mod shutdown;
 mod signals;
 mod sinks;
+mod stalls;
 mod stats;
 mod stream_ends;
 mod streams;
