@@ -99,7 +99,7 @@ impl Node {
         Self::from_settings(std::env::vars_os())
     }
 
-    /// Returns a builder with the settings of a [node file](Self::from_env#node-files). It ignores the environment.
+    /// Returns a builder with the settings of a [node file](Self::from_env). It ignores the environment.
     ///
     /// # Errors
     /// The errors of [`Node::from_env`].
