@@ -118,7 +118,7 @@ async fn transfer_keeps_the_queue_short_for_calls() {
     assert!(share.min > 0.93 && call.max < 1.4);
 }
 
-/// Returns the bytes of a transfer in 15 s, as a ratio to those of a flow with plain CUBIC.
+/// Returns the ratio of two transfers over 15 s: one with the default controller, and one with plain CUBIC.
 async fn ratio_to_cubic(path: Conditions, has_calls: bool) -> Spread {
     let run = async |world: World, offset: Duration| {
         world.network.set_conditions(path.clone());
