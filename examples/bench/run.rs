@@ -7,7 +7,7 @@ use std::time::Duration;
 use distribute::error::CallError;
 use distribute::membership::MemberState;
 use distribute::stats::{ConnectionStats, RelayReason, Route};
-use distribute::{Config, Node, NodeId, NodeName};
+use distribute::{Config, Node, NodeId, NodeName, Retry};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::common::{Result, TIMEOUT, explain};
@@ -81,11 +81,12 @@ async fn find(node: &Node, text: &str) -> Result<NodeId> {
 
 async fn measure(node: &Node, peer: &NodeId, duration: Option<Duration>) -> Result<Report> {
     let far = BenchClient::new(node, peer.name());
-    let begin = async {
+    let begin = async || {
         let mut reservation = far.begin().timeout(TIMEOUT).idle_timeout(None).await?;
         Ok::<_, CallError>((reservation.next().await.transpose()?, reservation))
     };
-    let (admission, _reservation) = match begin.await {
+    // A node is a member a moment before it serves.
+    let (admission, _reservation) = match Retry::new().attempts(usize::MAX).run(begin).await {
         Err(CallError::NoSuchMethod(_)) => return Err("it does not run `bench --wait`".into()),
         other => other?,
     };
