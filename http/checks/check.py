@@ -10,6 +10,7 @@
     browser      Chromium behind nginx; exits with 77 without them
     pages        the page of the guide in Chromium, with links, large integers and a connection that breaks
     proxy        the Python of the guide notices a crash behind nginx; exits with 77 without it
+    rolling      two bridges behind nginx restart in turn, and lose no request; exits with 77 without it
     overlap      the worker of the guide runs a job once, although a deployment posts it again
     schema       openapi-spec-validator and schemathesis
     python       a generated client, httpx-sse and requests
@@ -368,7 +369,7 @@ def check_memory():
     print(f"the heap had {before} bytes, and has {server.call('heap', {})}")
 
 
-def start_nginx(upstream):
+def start_nginx(upstream, definitions=""):
     """Returns the URLs of the site, of a foreign page, and of the site with HTTP/1.1. The proxy has its default buffering."""
     nginx = shutil.which("nginx", path=f"{os.environ['PATH']}:/usr/sbin")
     if not (nginx and shutil.which("openssl")):
@@ -380,7 +381,7 @@ def start_nginx(upstream):
     pathlib.Path("nginx.conf").write_text(f"""
         daemon off; master_process off; pid pid; error_log stderr crit; events {{}}
         http {{
-            access_log requests; {directories} ssl_certificate cert; ssl_certificate_key key;
+            access_log requests; {directories} ssl_certificate cert; ssl_certificate_key key; {definitions}
             server {{ listen 127.0.0.1:{site} ssl http2; location / {{ proxy_pass {upstream}; }} }}
             server {{ listen 127.0.0.1:{foreign} ssl; default_type text/html; return 200 foreign; }}
             server {{
@@ -402,6 +403,41 @@ def check_proxy():
     kill(server.process)
     assert client.wait(TIMEOUT) == 1 and "RuntimeError: the stream has broken off" in client.stdout.read()
     print("the client of the guide fails after a crash behind nginx")
+
+
+def check_rolling():
+    """`STOPS` sets the number of restarts."""
+    servers = [Server(), Server()]
+    # The stops are so frequent that a request can meet several closed ports.
+    members = 8 * "".join(f"server 127.0.0.1:{server.port} max_fails=0; " for server in servers)
+    *_, site = start_nginx("http://bridges", f"upstream bridges {{ {members} }} error_log errors;")
+    is_done = threading.Event()
+
+    def call_until_done():
+        statuses = collections.Counter()
+        connection = http.client.HTTPConnection(site.removeprefix("http://"), timeout=TIMEOUT)
+        while not is_done.is_set():
+            response = post(connection, "next", 1)
+            response.read()
+            statuses[response.status] += 1
+        return statuses
+
+    stops = int(os.environ.get("STOPS", 200))
+    with concurrent.futures.ThreadPoolExecutor(200) as pool:
+        clients = [pool.submit(call_until_done) for _ in range(200)]
+        try:
+            for _ in range(stops):
+                old = servers.pop(0)
+                old.process.stdin.close()
+                assert old.process.wait(TIMEOUT) == 0
+                old.process.stdout.close()
+                servers.append(Server(port=old.port))
+        finally:
+            is_done.set()
+    statuses = sum((client.result() for client in clients), collections.Counter())
+    causes = [line for line in pathlib.Path("errors").read_text().splitlines() if "Connection refused" not in line]
+    assert list(statuses) == [200], (statuses, causes[:10])
+    print(f"{stops} stops lose none of {statuses[200]} requests")
 
 
 class Dropper(http.server.BaseHTTPRequestHandler):

@@ -21,6 +21,10 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 /// Most proxies close an idle connection after 60 s. If this server were first, they could lose a request.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(75);
 
+/// Time for the handshakes that have begun before a stop. Their clients already send requests.
+#[cfg(target_os = "linux")]
+const HANDSHAKE_TIME: Duration = Duration::from_millis(50);
+
 /// Most connections that a stopping server takes from the queue of its listener. That is the usual limit of Linux.
 const MAX_BACKLOG: usize = 4096;
 
@@ -28,6 +32,7 @@ const MAX_BACKLOG: usize = 4096;
 /// 5 s for running requests. Shut the node down afterwards, because these requests need it.
 ///
 /// An open connection can still begin one request within 250 ms after the stop, because its client may have sent that already.
+/// A new connection has 2 s from its start for its first request.
 ///
 /// A request that is still running then gets a [`Failure`](crate::Failure). Its effect is `not_done` if its handler has not
 /// started, and otherwise `unknown`. [`Server`] sets this time and the idle timeout.
@@ -137,16 +142,17 @@ impl Server {
             }
         }
         drop(running);
-        close(listener).for_each(start);
+        close(listener).await.for_each(start);
         connections.recv().await;
     }
 }
 
 /// Closes a listener. Returns the connections in its queue, which the system would reset with their requests.
-fn close(listener: TcpListener) -> impl Iterator<Item = (TcpStream, SocketAddr)> {
+async fn close(listener: TcpListener) -> impl Iterator<Item = (TcpStream, SocketAddr)> {
     #[cfg(target_os = "linux")]
-    if let Err(error) = ignore_new_clients(&listener) {
-        tracing::debug!(target: crate::TARGET, %error, "cannot close the queue of the listener");
+    match ignore_new_clients(&listener) {
+        Ok(()) => tokio::time::sleep(HANDSHAKE_TIME).await,
+        Err(error) => tracing::debug!(target: crate::TARGET, %error, "cannot close the queue of the listener"),
     }
     // tokio may not know yet that a connection waits.
     let listener = listener.into_std().ok();

@@ -29,6 +29,10 @@ use crate::{TARGET, lock};
 /// Time after the stop in which a connection may begin a request. A proxy repeats none that it has already sent.
 const LAST_READ_TIME: Duration = Duration::from_millis(250);
 
+/// Time after its start in which a connection may begin its first request despite a stop. Its client is about to send one,
+/// but may be busy, or must repeat a lost segment.
+const FIRST_READ_TIME: Duration = Duration::from_secs(2);
+
 /// Longest time without progress within a request or a response.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -48,6 +52,7 @@ pub(super) async fn serve(
     if let Err(error) = configure(&socket) {
         tracing::debug!(target: TARGET, %error, "cannot set the options of a socket");
     }
+    let opened = Instant::now();
     let last_request = Mutex::new(None);
     let service = service_fn(|request: Request<Incoming>| {
         *lock(&last_request) = Some((request.version(), Instant::now()));
@@ -66,13 +71,22 @@ pub(super) async fn serve(
     let mut builder = Builder::new(TokioExecutor::new());
     builder.http1().timer(TokioTimer::new()).header_read_timeout(idle_timeout).max_buf_size(BUFFER_SIZE);
     let mut connection = pin!(builder.serve_connection_with_upgrades(TokioIo::new(socket), service));
-    let last_read_time = LAST_READ_TIME.min(stop.timeout);
-    let last_read = ServerStop { timeout: last_read_time, ..stop.clone() };
-    tokio::select! {
+    let last_read = async {
+        stop.signal.clone().wait().await;
+        let for_first = match *lock(&last_request) {
+            Some(_) => Duration::ZERO,
+            None => FIRST_READ_TIME.saturating_sub(opened.elapsed()),
+        };
+        let time = LAST_READ_TIME.max(for_first).min(stop.timeout);
+        sleep(time).await;
+        time
+    };
+    let last_read_time = tokio::select! {
         biased;
         _ = connection.as_mut() => return,
-        _ = last_read.before_timeout(idle(&last_request, idle_timeout)) => {}
-    }
+        () = idle(&last_request, idle_timeout) => Duration::ZERO,
+        time = last_read => time,
+    };
     if lock(&last_request).is_none() {
         return;
     }

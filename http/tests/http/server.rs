@@ -1,5 +1,6 @@
 //! A server on loopback.
 
+use std::io::Write;
 use std::net::SocketAddr;
 
 use axum::Router;
@@ -10,12 +11,14 @@ use axum::response::sse::{Event, Sse};
 use axum::routing::post;
 use distribute::Method;
 use distribute_http::{Bridge, Empty, Failure, Server, serve, serve_with_stop_timeout};
-use futures_util::stream;
+use futures_util::{FutureExt, stream};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::oneshot;
 
 use crate::client::node;
+
+const REQUEST: &[u8] = b"POST / HTTP/1.1\r\ncontent-length: 0\r\n\r\n";
 
 /// Returns when the server waits for a body of two bytes.
 async fn send_head(address: SocketAddr, route: &str) -> BufReader<TcpStream> {
@@ -160,9 +163,6 @@ async fn unknown_route_is_not_found_unless_the_router_has_a_fallback() {
 /// The server first runs after its stop, so the requests wait in each place that the system has for them.
 #[tokio::test]
 async fn stop_responds_to_each_request_that_has_arrived() {
-    use std::io::Write;
-
-    const REQUEST: &[u8] = b"POST / HTTP/1.1\r\ncontent-length: 0\r\n\r\n";
     for _ in 0..100 {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
@@ -184,6 +184,44 @@ async fn stop_responds_to_each_request_that_has_arrived() {
             let response = rest(TcpStream::from_std(socket).unwrap()).await;
             assert!(response.starts_with("HTTP/1.1 204"), "{response}");
         }
+    }
+}
+
+/// The client is connected, but the last segment of its handshake is still on the way.
+#[cfg(target_os = "linux")]
+#[tokio::test]
+async fn stop_responds_to_a_client_whose_handshake_has_begun() {
+    use socket2::{SockFilter, SockRef};
+
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let only_syn = [(0x30, 0, 13), (0x45, 1, 0x02), (0x06, 0, u32::MAX), (0x06, 0, 0)];
+    let only_syn = only_syn.map(|(code, skipped, value)| SockFilter::new(code, 0, skipped, value));
+    SockRef::from(&listener).attach_filter(&only_syn).unwrap();
+    let mut socket = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+
+    let router = Router::new().route("/", post(StatusCode::NO_CONTENT));
+    let mut server = Box::pin(serve(listener, router, async {}));
+    assert!((&mut server).now_or_never().is_none(), "the server has not waited for the handshake");
+    socket.write_all(REQUEST).await.unwrap();
+    server.await;
+    let response = rest(socket).await;
+    assert!(response.starts_with("HTTP/1.1 204"), "{response}");
+}
+
+#[tokio::test]
+async fn stop_waits_two_seconds_for_the_first_request_of_a_connection() {
+    for (delay, is_served) in [(1900, true), (2100, false)] {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let mut socket = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        tokio::time::pause();
+        let server = tokio::spawn(serve(listener, Router::new().route("/", post(StatusCode::NO_CONTENT)), async {}));
+        tokio::time::sleep(kit::millis(delay)).await;
+        assert_eq!(server.is_finished(), !is_served);
+        if is_served {
+            socket.write_all(REQUEST).await.unwrap();
+        }
+        tokio::time::resume();
+        assert_eq!(rest(socket).await.starts_with("HTTP/1.1 204"), is_served);
     }
 }
 
