@@ -43,6 +43,7 @@ pub mod conformance;
 pub(crate) mod host_row;
 mod keys;
 mod memory;
+mod operations;
 #[cfg(feature = "postgres")]
 mod postgres;
 mod records;
@@ -60,7 +61,6 @@ pub(crate) mod voters;
 
 use std::any::type_name;
 use std::future::ready;
-use std::sync::Arc;
 
 use distribute::{Bytes, Message};
 use serde::{Deserialize, Serialize};
@@ -70,9 +70,9 @@ pub(crate) use self::checked::{Digest, digest};
 pub(crate) use self::checkpoint::Checkpoint;
 pub use self::keys::{Keys, keys};
 pub use self::memory::{Fault, MemoryStore, StoreOperation};
+pub(crate) use self::operations::DynStore;
 #[cfg(feature = "postgres")]
 pub use self::postgres::PostgresStore;
-pub(crate) use self::records::try_records;
 pub use self::records::{Record, RecordRemoval, RecordScan, RecordWrite};
 pub use self::remote::RemoteStore;
 pub(crate) use self::repeat::{Cause, WriteFailure, repeat_write};
@@ -287,97 +287,13 @@ pub(crate) fn shard_row(shard: u16) -> String {
 
 pub(crate) type StoreFuture<'a, T> = BoxFuture<'a, Result<Vec<T>, StoreError>>;
 
-/// A boxed future that stays `Sync`, because callers see the auto traits of an `async fn`.
-type SyncFuture<'a, T> = std::pin::Pin<Box<dyn Future<Output = T> + Send + Sync + 'a>>;
-
-/// Implements [`Store`] by the `async` methods of a store, whose futures it boxes as `$future`.
-///
-/// An `async fn` is compiled in each crate that awaits it. Behind a plain function it is compiled once, in this crate.
-macro_rules! impl_store {
-    ($store:ty, $future:ident $(; $other:item)?) => {
-        impl Store for $store {
-            $($other)?
-            impl_store!($store, $future, rows = read_rows(str) -> Vec<Row>);
-            impl_store!($store, $future, swap = swap_rows([Change]) -> Vec<bool>);
-            impl_store!($store, $future, load = load_states([Key]) -> Vec<Option<Bytes>>);
-            impl_store!($store, $future, save = save_states([Write]) -> Vec<bool>);
-            impl_store!($store, $future, save_checked = replace_states([CheckedWrite]) -> Vec<SaveOutcome>);
-            impl_store!($store, $future, load_timed = load_timed_states([Key]) -> Vec<TimedState>);
-            impl_store!($store, $future, scan_timers = read_timers(TimerScan) -> Vec<(u64, Key)>);
-            impl_store!($store, $future, scan_keys = read_keys(KeyScan) -> Vec<Key>);
-            impl_store!($store, $future, remove_tombstones = delete_tombstones(KeyScan) -> Option<Key>);
-            impl_store!($store, $future, save_with_records = add_records([RecordWrite]) -> Vec<SaveOutcome>);
-            impl_store!($store, $future, scan_records = read_records(RecordScan) -> Vec<Record>);
-            impl_store!($store, $future, remove_records = delete_records([RecordRemoval]) -> Vec<bool>);
-        }
-    };
-    ($store:ty, $future:ident, $name:ident = $method:ident($input:ty) -> $output:ty) => {
-        async fn $name(&self, kind: &str, input: &$input) -> Result<$output, StoreError> {
-            type Output = Result<$output, StoreError>;
-            fn boxed<'a>(store: &'a $store, kind: &'a str, input: &'a $input) -> $future<'a, Output> {
-                Box::pin(store.$method(kind, input))
-            }
-            boxed(self, kind, input).await
-        }
-    };
-}
-use impl_store;
-
-/// Forwards each method of [`Store`] from `Arc` and from [`DynStore`].
-macro_rules! forward {
-    ($($boxed:ident = $name:ident($input:ty) -> $output:ty;)*) => {
-        impl<S: Store> Store for Arc<S> {
-            $(fn $name(&self, kind: &str, input: &$input) -> impl Future<Output = Result<$output, StoreError>> + Send {
-                <S as Store>::$name(self, kind, input)
-            })*
-
-            fn max_write_size(&self) -> usize {
-                S::max_write_size(self)
-            }
-
-            fn checkpoint(&self) -> impl Future<Output = Result<(), StoreError>> + Send {
-                S::checkpoint(self)
-            }
-        }
-
-        /// A [`Store`] behind a pointer.
-        pub(crate) trait DynStore: Send + Sync {
-            $(fn $boxed<'a>(&'a self, kind: &'a str, input: &'a $input) -> BoxFuture<'a, Result<$output, StoreError>>;)*
-
-            fn dyn_max_write_size(&self) -> usize;
-
-            fn dyn_checkpoint(&self) -> BoxFuture<'_, Result<(), StoreError>>;
-        }
-
-        impl<S: Store> DynStore for S {
-            $(fn $boxed<'a>(&'a self, kind: &'a str, input: &'a $input) -> BoxFuture<'a, Result<$output, StoreError>> {
-                Box::pin(self.$name(kind, input))
-            })*
-
-            fn dyn_max_write_size(&self) -> usize {
-                self.max_write_size()
-            }
-
-            fn dyn_checkpoint(&self) -> BoxFuture<'_, Result<(), StoreError>> {
-                Box::pin(self.checkpoint())
-            }
-        }
-    };
-}
-
-forward! {
-    dyn_rows = rows(str) -> Vec<Row>;
-    dyn_swap = swap([Change]) -> Vec<bool>;
-    dyn_load = load([Key]) -> Vec<Option<Bytes>>;
-    dyn_save = save([Write]) -> Vec<bool>;
-    dyn_save_checked = save_checked([CheckedWrite]) -> Vec<SaveOutcome>;
-    dyn_load_timed = load_timed([Key]) -> Vec<TimedState>;
-    dyn_scan_timers = scan_timers(TimerScan) -> Vec<(u64, Key)>;
-    dyn_scan_keys = scan_keys(KeyScan) -> Vec<Key>;
-    dyn_remove_tombstones = remove_tombstones(KeyScan) -> Option<Key>;
-    dyn_save_with_records = save_with_records([RecordWrite]) -> Vec<SaveOutcome>;
-    dyn_scan_records = scan_records(RecordScan) -> Vec<Record>;
-    dyn_remove_records = remove_records([RecordRemoval]) -> Vec<bool>;
+/// Fails if a store lacks a method for records, or the permission for it.
+pub(crate) async fn try_records(store: &dyn DynStore, kind: &str) -> Result<(), StoreError> {
+    // No shard has the epoch 0, so the changes are fenced.
+    store.save_with_records(kind, &[RecordWrite::without_state(0, 0, Vec::new())]).await?;
+    store.remove_records(kind, &[RecordRemoval { shard: 0, epoch: 0, name: String::new() }]).await?;
+    store.scan_records(kind, &RecordScan { limit: 1, ..RecordScan::all() }).await?;
+    Ok(())
 }
 
 /// Divides items into parts of up to `max_size` bytes. A larger item is a part of its own.

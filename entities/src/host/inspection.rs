@@ -20,7 +20,7 @@ impl Host {
 
     async fn stored_state(&self, key: Key) -> Result<Option<Bytes>, String> {
         key.check()?;
-        let mut states = self.shards.store.dyn_load(self.kind.name, &[key]).await.map_err(|error| error.to_string())?;
+        let mut states = self.shards.store.load(self.kind.name, &[key]).await.map_err(|error| error.to_string())?;
         let Some(stored) = states.pop().flatten() else { return Ok(None) };
         let node = self.shards.node.upgrade().ok_or("the node has stopped")?;
         let state = Envelope::from_bytes(stored).and_then(|envelope| (self.kind.decode)(&envelope, &node));

@@ -150,14 +150,11 @@ impl Timers {
 /// Fails if the store cannot keep timers.
 pub(super) async fn try_each_method(host: &Host) -> Result<(), StoreError> {
     let kind = host.kind.name;
-    host.shards.store.dyn_scan_timers(kind, &TimerScan::new(Vec::new(), 0)).await?;
-    host.shards.store.dyn_load_timed(kind, &["".into()]).await?;
+    host.shards.store.scan_timers(kind, &TimerScan::new(Vec::new(), 0)).await?;
+    host.shards.store.load_timed(kind, &["".into()]).await?;
     // No shard has this epoch, so the write is fenced.
     let write = Write { key: "".into(), epoch: 0, sequence: 0, state: None };
-    host.shards
-        .store
-        .dyn_save_checked(kind, &[CheckedWrite { write, expected: None, timer: TimerChange::Remove }])
-        .await?;
+    host.shards.store.save_checked(kind, &[CheckedWrite { write, expected: None, timer: TimerChange::Remove }]).await?;
     Ok(())
 }
 
@@ -212,7 +209,7 @@ async fn read_page(host: Arc<Host>, after: (Millis, Key), until: Millis) {
     let scan = TimerScan { after, ..TimerScan::new(shards, until) };
     match host
         .shards
-        .ask_store(host.shards.lease_duration(), host.shards.store.dyn_scan_timers(host.kind.name, &scan))
+        .ask_store(host.shards.lease_duration(), host.shards.store.scan_timers(host.kind.name, &scan))
         .await
     {
         Ok(page) => lock(&host.timers.schedule).on_page(page),

@@ -242,7 +242,7 @@ impl LocalOutbox {
 
     async fn store(self, outgoing: Outgoing, timeout: Duration) -> Result<(), QueueError> {
         let Self(opened) = self;
-        opened.outbox.check(&outgoing, opened.store.dyn_max_write_size())?;
+        opened.outbox.check(&outgoing, opened.store.max_write_size())?;
         let sequence = opened.sequence.fetch_add(1, Ordering::Relaxed);
         let records = opened.outbox.stamp(outgoing, SHARD, opened.epoch, sequence).await;
         let writes = [RecordWrite::without_state(SHARD, opened.epoch, records)];
@@ -266,7 +266,7 @@ impl LocalOutbox {
 async fn save(opened: &Opened, writes: &[RecordWrite], timeout: Duration) -> Result<Vec<SaveOutcome>, StoreError> {
     let started = Instant::now();
     let attempt = || async {
-        let outcomes = opened.store.dyn_save_with_records(KIND, writes).await?;
+        let outcomes = opened.store.save_with_records(KIND, writes).await?;
         outcomes.into_iter().next().ok_or_else(|| StoreError::Unavailable("no result for a write".to_owned()))
     };
     let is_late = || started.elapsed() + RETRY_TIME >= timeout;
@@ -282,8 +282,8 @@ async fn save(opened: &Opened, writes: &[RecordWrite], timeout: Duration) -> Res
 
 async fn start_epoch(store: &dyn DynStore) -> Result<u64, QueueError> {
     let name = shard_row(SHARD);
-    let version = store.dyn_rows(KIND, &name).await?.first().map_or(0, |row| row.version);
-    let swapped = store.dyn_swap(KIND, &[Change { name, version, value: Some(Bytes::from_static(&[0; 12])) }]).await?;
+    let version = store.rows(KIND, &name).await?.first().map_or(0, |row| row.version);
+    let swapped = store.swap(KIND, &[Change { name, version, value: Some(Bytes::from_static(&[0; 12])) }]).await?;
     if swapped == [true] { Ok(version + 1) } else { Err(QueueError::Displaced) }
 }
 

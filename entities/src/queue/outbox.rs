@@ -293,7 +293,7 @@ impl Outbox {
             name: name.clone(),
         };
         let removals: Vec<_> = records.iter().map(removal).collect();
-        let passed = within(STORE_TIMEOUT, self.store.dyn_remove_records(self.kind, &removals)).await?;
+        let passed = within(STORE_TIMEOUT, self.store.remove_records(self.kind, &removals)).await?;
         if passed == vec![true; records.len()] { Ok(()) } else { Err(QueueError::Displaced) }
     }
 
@@ -301,7 +301,7 @@ impl Outbox {
         if scan.shards.is_empty() {
             return Ok(Vec::new());
         }
-        within(STORE_TIMEOUT, self.store.dyn_scan_records(self.kind, scan)).await
+        within(STORE_TIMEOUT, self.store.scan_records(self.kind, scan)).await
     }
 }
 

@@ -52,7 +52,7 @@ impl Shards {
 
     /// Returns the maximum size of several items in one operation, in bytes.
     pub(crate) fn max_batch_size(&self) -> usize {
-        self.batch_size.min(self.store.dyn_max_write_size())
+        self.batch_size.min(self.store.max_write_size())
     }
 }
 
@@ -81,10 +81,10 @@ impl Item for Key {
 
     fn run<'a>(shards: &'a Shards, keys: &'a [Self]) -> StoreFuture<'a, Self::Output> {
         if shards.kind.has_timers {
-            return shards.store.dyn_load_timed(shards.kind.name, keys);
+            return shards.store.load_timed(shards.kind.name, keys);
         }
         Box::pin(async move {
-            let states = shards.store.dyn_load(shards.kind.name, keys).await?;
+            let states = shards.store.load(shards.kind.name, keys).await?;
             Ok(states.into_iter().map(TimedState::without_timer).collect())
         })
     }
@@ -102,7 +102,7 @@ impl Item for CheckedWrite {
     }
 
     fn run<'a>(shards: &'a Shards, writes: &'a [Self]) -> StoreFuture<'a, Self::Output> {
-        counted(shards, shards.store.dyn_save_checked(shards.kind.name, writes))
+        counted(shards, shards.store.save_checked(shards.kind.name, writes))
     }
 }
 
@@ -118,7 +118,7 @@ impl Item for RecordWrite {
     }
 
     fn run<'a>(shards: &'a Shards, writes: &'a [Self]) -> StoreFuture<'a, Self::Output> {
-        counted(shards, shards.store.dyn_save_with_records(shards.kind.name, writes))
+        counted(shards, shards.store.save_with_records(shards.kind.name, writes))
     }
 }
 

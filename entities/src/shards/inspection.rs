@@ -56,7 +56,7 @@ impl Shards {
         if let Some(after) = request.after.filter(|after| after.starts_with(&request.prefix)) {
             scan.continue_after(&after.into());
         }
-        let keys = self.store.dyn_scan_keys(self.kind.name, &scan).await.map_err(|error| error.to_string())?;
+        let keys = self.store.scan_keys(self.kind.name, &scan).await.map_err(|error| error.to_string())?;
         Ok(keys.iter().map(Key::to_string).collect())
     }
 

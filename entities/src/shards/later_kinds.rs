@@ -44,14 +44,14 @@ impl LaterKinds {
         }
         // It has no effect if the row exists.
         let changes = [Change { name: shards.kind.name.to_owned(), version: 0, value: Some(Bytes::new()) }];
-        attempt(shards, shards.store.dyn_swap(LIST, &changes)).await;
+        attempt(shards, shards.store.swap(LIST, &changes)).await;
     }
 
     /// Reads the host rows of the other listed kinds.
     pub(super) async fn look_ahead(self: Arc<Self>, shards: Arc<Shards>) {
-        let kinds = attempt(&shards, shards.store.dyn_rows(LIST, "")).await.unwrap_or_default();
+        let kinds = attempt(&shards, shards.store.rows(LIST, "")).await.unwrap_or_default();
         for kind in kinds.into_iter().map(|row| row.name).filter(|kind| kind != shards.kind.name).take(MAX_KINDS) {
-            let Some(rows) = attempt(&shards, shards.store.dyn_rows(&kind, HOST_PREFIX)).await else { return };
+            let Some(rows) = attempt(&shards, shards.store.rows(&kind, HOST_PREFIX)).await else { return };
             let time = shards.clock.now();
             let sightings = rows.iter().filter_map(|row| {
                 let id = HostId::from_str_radix(row.name.strip_prefix(HOST_PREFIX)?, 16).ok()?;

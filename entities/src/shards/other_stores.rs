@@ -33,8 +33,7 @@ pub(super) async fn check_store(shards: &Arc<Shards>, node: &Node) -> Result<(),
     // The only server may restart, but one with an unused store must not take the callers from the clients.
     let membership = node.membership();
     let is_preferred = !is_client(&membership, &node.id()) && others.iter().all(|other| is_client(&membership, other));
-    if is_preferred && !shards.ask_store(limit, shards.store.dyn_rows(shards.kind.name, SHARD_PREFIX)).await?.is_empty()
-    {
+    if is_preferred && !shards.ask_store(limit, shards.store.rows(shards.kind.name, SHARD_PREFIX)).await?.is_empty() {
         return Ok(());
     }
     Err(HostError::OtherStore(other.name().clone()))

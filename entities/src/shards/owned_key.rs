@@ -39,11 +39,11 @@ impl Shards {
     }
 
     pub(crate) fn max_write_size(&self) -> usize {
-        self.store.dyn_max_write_size()
+        self.store.max_write_size()
     }
 
     pub(crate) async fn scan_keys(&self, scan: &KeyScan) -> Result<Vec<Key>, StoreError> {
-        self.ask_store(2 * self.settings.lease_duration, self.store.dyn_scan_keys(self.kind.name, scan)).await
+        self.ask_store(2 * self.settings.lease_duration, self.store.scan_keys(self.kind.name, scan)).await
     }
 }
 
@@ -82,9 +82,7 @@ impl OwnedKey {
 
     pub(crate) async fn scan(&self, scan: &RecordScan) -> Result<Vec<Record>, StoreError> {
         let shards = &self.shards;
-        shards
-            .ask_store(2 * shards.settings.lease_duration, shards.store.dyn_scan_records(shards.kind.name, scan))
-            .await
+        shards.ask_store(2 * shards.settings.lease_duration, shards.store.scan_records(shards.kind.name, scan)).await
     }
 
     /// Returns the number of the records, if all are removed.
@@ -94,7 +92,7 @@ impl OwnedKey {
         let removals: Vec<_> = names.into_iter().map(|name| RecordRemoval { shard, epoch: self.epoch, name }).collect();
         async move {
             for part in parts(&removals, shards.max_batch_size(), RecordRemoval::encoded_size) {
-                let removal = shards.store.dyn_remove_records(shards.kind.name, part);
+                let removal = shards.store.remove_records(shards.kind.name, part);
                 if shards.ask_store(2 * shards.settings.lease_duration, removal).await != Ok(vec![true; part.len()]) {
                     return None;
                 }

@@ -38,7 +38,7 @@ impl Rows<'_> {
         let host_row = |id: HostId| format!("{HOST_PREFIX}{id:016x}");
         let changes: Vec<_> = match request {
             Request::Read { with_shards } => {
-                let rows = self.store.dyn_rows(self.kind, if with_shards { "" } else { HOST_PREFIX }).await?;
+                let rows = self.store.rows(self.kind, if with_shards { "" } else { HOST_PREFIX }).await?;
                 return self.read(rows, with_shards).map(|(response, nodes)| (response, Some(nodes)));
             }
             Request::Renew(id, (version, row)) => {
@@ -55,7 +55,7 @@ impl Rows<'_> {
                 shards.into_iter().map(change).collect()
             }
         };
-        Ok((Response::Swapped(self.store.dyn_swap(self.kind, &changes).await?), None))
+        Ok((Response::Swapped(self.store.swap(self.kind, &changes).await?), None))
     }
 
     fn host_value(&self, row: HostRow) -> Bytes {

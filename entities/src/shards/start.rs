@@ -100,7 +100,7 @@ impl Startup {
         let mut next_warning = Instant::now();
         loop {
             // A read finds the cause sooner than a start, and leaves no row.
-            let started = match timeout(limit, self.store.dyn_rows(self.kind.name, HOST_PREFIX)).await {
+            let started = match timeout(limit, self.store.rows(self.kind.name, HOST_PREFIX)).await {
                 Ok(Ok(_)) => self.start_once(&new_user).await,
                 Ok(Err(error)) => Err(error.into()),
                 Err(_) => Err(StoreError::Unavailable(format!("no response within {limit:?}")).into()),

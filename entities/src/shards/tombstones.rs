@@ -45,8 +45,7 @@ async fn pass(shards: &Shards) -> Result<(), StoreError> {
     let mut scan = KeyScan::new("");
     while shards.is_open(0) {
         let started = Instant::now();
-        match timeout(shards.settings.lease_duration, shards.store.dyn_remove_tombstones(shards.kind.name, &scan)).await
-        {
+        match timeout(shards.settings.lease_duration, shards.store.remove_tombstones(shards.kind.name, &scan)).await {
             Ok(Ok(None)) => break,
             Ok(Ok(Some(last))) => {
                 scan.continue_after(&last);

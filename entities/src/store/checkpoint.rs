@@ -22,7 +22,7 @@ impl Checkpoint {
     }
 
     pub(crate) async fn run(self, store: Arc<dyn DynStore>) {
-        if let Err(error) = store.dyn_checkpoint().await {
+        if let Err(error) = store.checkpoint().await {
             tracing::warn!(target: TARGET, %error, "checkpoint of the store failed");
         }
         // Before the duty, so that the files are closed when the shutdown returns.

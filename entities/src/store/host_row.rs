@@ -31,6 +31,6 @@ pub(crate) fn stored_host(value: Bytes) -> Option<StoredHost> {
 
 /// Returns the hosts of a kind that have a readable row.
 pub(crate) async fn listed_hosts(store: &dyn DynStore, kind: &str) -> Result<Vec<(NodeId, HostStatus)>, StoreError> {
-    let rows = store.dyn_rows(kind, HOST_PREFIX).await?;
+    let rows = store.rows(kind, HOST_PREFIX).await?;
     Ok(rows.into_iter().filter_map(|row| stored_host(row.value)).map(|host| (host.node, host.status)).collect())
 }

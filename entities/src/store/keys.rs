@@ -60,7 +60,7 @@ pub(super) async fn next_page(
     kind: &str,
     scan: &mut KeyScan,
 ) -> Result<Option<Vec<Key>>, StoreError> {
-    let page = store.dyn_scan_keys(kind, scan).await?;
+    let page = store.scan_keys(kind, scan).await?;
     let Some(last) = page.last() else { return Ok(None) };
     scan.continue_after(last);
     Ok(Some(page))

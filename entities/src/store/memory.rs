@@ -11,9 +11,10 @@ use distribute::Bytes;
 use tokio::time::sleep;
 
 use super::checked::without_checks;
+use super::operations::{SyncFuture, boxed_operations};
 use super::{
-    Change, CheckedWrite, KeyScan, Record, RecordRemoval, RecordScan, RecordWrite, Row, SaveOutcome, Store, SyncFuture,
-    TimedState, TimerChange, TimerScan, Write, impl_store, load_batch,
+    Change, CheckedWrite, KeyScan, Record, RecordRemoval, RecordScan, RecordWrite, Row, SaveOutcome, Store, TimedState,
+    TimerChange, TimerScan, Write, load_batch,
 };
 use crate::error::StoreError;
 use crate::key::Key;
@@ -301,10 +302,12 @@ impl Content {
     }
 }
 
-impl_store!(MemoryStore, SyncFuture);
+impl Store for MemoryStore {
+    boxed_operations!(MemoryStore, SyncFuture);
+}
 
 impl MemoryStore {
-    async fn read_rows(&self, kind: &str, prefix: &str) -> Result<Vec<Row>, StoreError> {
+    async fn rows(&self, kind: &str, prefix: &str) -> Result<Vec<Row>, StoreError> {
         let start = prefix.to_owned();
         let read = move |content: &mut Content| {
             let rows = content.rows.range(start.clone()..).take_while(|(name, _)| name.starts_with(&start));
@@ -314,18 +317,18 @@ impl MemoryStore {
         self.run(kind, StoreOperation::Rows(prefix), read).await
     }
 
-    async fn swap_rows(&self, kind: &str, changes: &[Change]) -> Result<Vec<bool>, StoreError> {
+    async fn swap(&self, kind: &str, changes: &[Change]) -> Result<Vec<bool>, StoreError> {
         let owned = changes.to_vec();
         let swap = |content: &mut Content| owned.into_iter().map(|change| content.swap(change)).collect();
         self.run(kind, StoreOperation::Swap(changes), swap).await
     }
 
-    async fn load_states(&self, kind: &str, keys: &[Key]) -> Result<Vec<Option<Bytes>>, StoreError> {
+    async fn load(&self, kind: &str, keys: &[Key]) -> Result<Vec<Option<Bytes>>, StoreError> {
         let owned = keys.to_vec();
         self.run(kind, StoreOperation::Load(keys), move |content| content.load(&owned)).await
     }
 
-    async fn load_timed_states(&self, kind: &str, keys: &[Key]) -> Result<Vec<TimedState>, StoreError> {
+    async fn load_timed(&self, kind: &str, keys: &[Key]) -> Result<Vec<TimedState>, StoreError> {
         let owned = keys.to_vec();
         let load = move |content: &mut Content| {
             let states = content.load(&owned).into_iter().zip(&owned);
@@ -334,7 +337,7 @@ impl MemoryStore {
         self.run(kind, StoreOperation::Load(keys), load).await
     }
 
-    async fn read_timers(&self, kind: &str, scan: &TimerScan) -> Result<Vec<(u64, Key)>, StoreError> {
+    async fn scan_timers(&self, kind: &str, scan: &TimerScan) -> Result<Vec<(u64, Key)>, StoreError> {
         let TimerScan { shards, after, until, limit } = scan.clone();
         let read = move |content: &mut Content| {
             let later = content.timers.range((Bound::Excluded(after), Bound::Unbounded));
@@ -344,7 +347,7 @@ impl MemoryStore {
         self.run(kind, StoreOperation::Scan, read).await
     }
 
-    async fn read_keys(&self, kind: &str, scan: &KeyScan) -> Result<Vec<Key>, StoreError> {
+    async fn scan_keys(&self, kind: &str, scan: &KeyScan) -> Result<Vec<Key>, StoreError> {
         let scan = scan.clone();
         let read = move |content: &mut Content| {
             let stored = content.scan(&scan).filter(|write| write.state.is_some());
@@ -353,35 +356,35 @@ impl MemoryStore {
         self.run(kind, StoreOperation::Scan, read).await
     }
 
-    async fn delete_tombstones(&self, kind: &str, scan: &KeyScan) -> Result<Option<Key>, StoreError> {
+    async fn remove_tombstones(&self, kind: &str, scan: &KeyScan) -> Result<Option<Key>, StoreError> {
         let scan = scan.clone();
         self.run(kind, StoreOperation::Scan, move |content| content.remove_tombstones(&scan)).await
     }
 
-    async fn save_states(&self, kind: &str, writes: &[Write]) -> Result<Vec<bool>, StoreError> {
+    async fn save(&self, kind: &str, writes: &[Write]) -> Result<Vec<bool>, StoreError> {
         let owned = writes.to_vec();
         let save = |content: &mut Content| owned.into_iter().map(|write| content.save(write)).collect();
         self.run(kind, StoreOperation::Save(writes), save).await
     }
 
-    async fn replace_states(&self, kind: &str, writes: &[CheckedWrite]) -> Result<Vec<SaveOutcome>, StoreError> {
+    async fn save_checked(&self, kind: &str, writes: &[CheckedWrite]) -> Result<Vec<SaveOutcome>, StoreError> {
         let owned = writes.to_vec();
         let save = |content: &mut Content| owned.into_iter().map(|write| content.replace(write)).collect();
         self.run(kind, StoreOperation::Save(&without_checks(writes)), save).await
     }
 
-    async fn add_records(&self, kind: &str, writes: &[RecordWrite]) -> Result<Vec<SaveOutcome>, StoreError> {
+    async fn save_with_records(&self, kind: &str, writes: &[RecordWrite]) -> Result<Vec<SaveOutcome>, StoreError> {
         let owned = writes.to_vec();
         let save = |content: &mut Content| owned.into_iter().map(|write| content.add_records(write)).collect();
         self.run(kind, StoreOperation::SaveRecords(writes), save).await
     }
 
-    async fn read_records(&self, kind: &str, scan: &RecordScan) -> Result<Vec<Record>, StoreError> {
+    async fn scan_records(&self, kind: &str, scan: &RecordScan) -> Result<Vec<Record>, StoreError> {
         let owned = scan.clone();
         self.run(kind, StoreOperation::ScanRecords(scan), move |content| content.scan_records(&owned)).await
     }
 
-    async fn delete_records(&self, kind: &str, removals: &[RecordRemoval]) -> Result<Vec<bool>, StoreError> {
+    async fn remove_records(&self, kind: &str, removals: &[RecordRemoval]) -> Result<Vec<bool>, StoreError> {
         let owned = removals.to_vec();
         let remove = move |content: &mut Content| owned.iter().map(|removal| content.remove_record(removal)).collect();
         self.run(kind, StoreOperation::RemoveRecords(removals), remove).await

@@ -28,10 +28,8 @@ use self::connector::Connector;
 use self::pool::Pool;
 use self::transaction::Argument;
 use super::checked::has_timers;
-use super::{
-    BATCH_SIZE, Change, CheckedWrite, KeyScan, Record, RecordRemoval, RecordScan, RecordWrite, Row, SaveOutcome, Store,
-    TimedState, TimerScan, Write, check_format, impl_store,
-};
+use super::operations::boxed_operations;
+use super::{BATCH_SIZE, Change, CheckedWrite, Row, SaveOutcome, Store, Write, check_format};
 use crate::BoxFuture;
 use crate::error::{StoreError, explain};
 use crate::key::Key;
@@ -248,10 +246,12 @@ fn store_error(error: tokio_postgres::Error) -> StoreError {
     }
 }
 
-impl_store!(PostgresStore, BoxFuture);
+impl Store for PostgresStore {
+    boxed_operations!(PostgresStore, BoxFuture);
+}
 
 impl PostgresStore {
-    async fn read_rows(&self, kind: &str, prefix: &str) -> Result<Vec<Row>, StoreError> {
+    async fn rows(&self, kind: &str, prefix: &str) -> Result<Vec<Row>, StoreError> {
         let rows = self.0.read(sql::ROWS, || vec![text(kind), text(prefix)]).await?;
         let row = |row| {
             let version = value::<i64>(row, 1)?.cast_unsigned();
@@ -260,7 +260,7 @@ impl PostgresStore {
         rows.iter().map(row).collect()
     }
 
-    async fn swap_rows(&self, kind: &str, changes: &[Change]) -> Result<Vec<bool>, StoreError> {
+    async fn swap(&self, kind: &str, changes: &[Change]) -> Result<Vec<bool>, StoreError> {
         let arguments = vec![
             text(kind),
             array(changes.iter().map(|change| change.name.clone()), Type::TEXT_ARRAY),
@@ -272,19 +272,19 @@ impl PostgresStore {
         Ok(changes.iter().map(|change| changed.contains(&change.name[..])).collect())
     }
 
-    async fn load_states(&self, kind: &str, keys: &[Key]) -> Result<Vec<Option<Bytes>>, StoreError> {
+    async fn load(&self, kind: &str, keys: &[Key]) -> Result<Vec<Option<Bytes>>, StoreError> {
         let _turn = self.0.turn_of_states().await;
         let rows = self.0.read(sql::LOAD, || load_arguments(kind, keys)).await?;
         Ok(column::<Option<Vec<u8>>>(&rows)?.into_iter().map(|state| state.map(Bytes::from)).collect())
     }
 
-    async fn save_states(&self, kind: &str, writes: &[Write]) -> Result<Vec<bool>, StoreError> {
+    async fn save(&self, kind: &str, writes: &[Write]) -> Result<Vec<bool>, StoreError> {
         let _turn = self.0.turn_of_states().await;
         let rows = self.0.run(sql::SAVE, write_arguments(kind, writes.iter())).await?;
         listed_positions(&rows, writes.len())
     }
 
-    async fn replace_states(&self, kind: &str, writes: &[CheckedWrite]) -> Result<Vec<SaveOutcome>, StoreError> {
+    async fn save_checked(&self, kind: &str, writes: &[CheckedWrite]) -> Result<Vec<SaveOutcome>, StoreError> {
         let _turn = self.0.turn_of_states().await;
         let mut arguments = write_arguments(kind, writes.iter().map(|checked| &checked.write));
         arguments.push(array(writes.iter().map(|checked| checked.expected.map(Vec::from)), Type::BYTEA_ARRAY));

@@ -4,8 +4,7 @@ use distribute::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::scans::PAGE_LEN;
-use super::{BATCH_SIZE, CheckedWrite, DynStore, Write, shard_row};
-use crate::error::StoreError;
+use super::{BATCH_SIZE, CheckedWrite, Write, shard_row};
 use crate::key::SHARDS;
 
 /// Maximum length of the name of a record, in bytes.
@@ -155,13 +154,4 @@ impl RecordRemoval {
     pub fn shard_row(&self) -> String {
         shard_row(self.shard)
     }
-}
-
-/// Fails if a store lacks a method for records, or the permission for it.
-pub(crate) async fn try_records(store: &dyn DynStore, kind: &str) -> Result<(), StoreError> {
-    // No shard has the epoch 0, so the changes are fenced.
-    store.dyn_save_with_records(kind, &[RecordWrite::without_state(0, 0, Vec::new())]).await?;
-    store.dyn_remove_records(kind, &[RecordRemoval { shard: 0, epoch: 0, name: String::new() }]).await?;
-    store.dyn_scan_records(kind, &RecordScan { limit: 1, ..RecordScan::all() }).await?;
-    Ok(())
 }

@@ -14,10 +14,11 @@ use distribute::{Bytes, Node, NodeId, NodeName};
 use tokio::sync::oneshot;
 
 use super::checked::{WRITE_OVERHEAD, has_timers, outcomes, without_checks};
+use super::operations::boxed_operations;
 use super::users::Users;
 use super::{
     Change, CheckedWrite, Checkpoint, DynStore, KeyScan, Record, RecordRemoval, RecordScan, RecordWrite, Row,
-    SaveOutcome, Store, TimedState, TimerScan, Write, impl_store, unsupported,
+    SaveOutcome, Store, TimedState, TimerScan, Write, unsupported,
 };
 use crate::error::{StoreError, explain};
 use crate::key::{Key, MAX_KIND_LEN};
@@ -54,52 +55,52 @@ struct Server {
 
 impl Served for Server {
     async fn rows(&self, kind: String, prefix: String) -> Result<Vec<Row>, StoreError> {
-        self.store.dyn_rows(&kind, &prefix).await
+        self.store.rows(&kind, &prefix).await
     }
 
     async fn swap(&self, kind: String, changes: Vec<Change>) -> Result<Vec<bool>, StoreError> {
         self.users.add(&kind);
-        self.store.dyn_swap(&kind, &changes).await
+        self.store.swap(&kind, &changes).await
     }
 
     async fn load(&self, kind: String, keys: Vec<Key>) -> Result<Vec<Option<Bytes>>, StoreError> {
-        self.store.dyn_load(&kind, &keys).await
+        self.store.load(&kind, &keys).await
     }
 
     async fn save(&self, kind: String, writes: Vec<Write>) -> Result<Vec<bool>, StoreError> {
-        self.store.dyn_save(&kind, &writes).await
+        self.store.save(&kind, &writes).await
     }
 
     async fn save_checked(&self, kind: String, writes: Vec<CheckedWrite>) -> Result<Vec<SaveOutcome>, StoreError> {
-        self.store.dyn_save_checked(&kind, &writes).await
+        self.store.save_checked(&kind, &writes).await
     }
 
     async fn load_timed(&self, kind: String, keys: Vec<Key>) -> Result<Vec<TimedState>, StoreError> {
-        self.store.dyn_load_timed(&kind, &keys).await
+        self.store.load_timed(&kind, &keys).await
     }
 
     async fn scan_timers(&self, kind: String, scan: TimerScan) -> Result<Vec<(u64, Key)>, StoreError> {
-        self.store.dyn_scan_timers(&kind, &scan).await
+        self.store.scan_timers(&kind, &scan).await
     }
 
     async fn scan_keys(&self, kind: String, scan: KeyScan) -> Result<Vec<Key>, StoreError> {
-        self.store.dyn_scan_keys(&kind, &scan).await
+        self.store.scan_keys(&kind, &scan).await
     }
 
     async fn remove_tombstones(&self, kind: String, scan: KeyScan) -> Result<Option<Key>, StoreError> {
-        self.store.dyn_remove_tombstones(&kind, &scan).await
+        self.store.remove_tombstones(&kind, &scan).await
     }
 
     async fn save_with_records(&self, kind: String, writes: Vec<RecordWrite>) -> Result<Vec<SaveOutcome>, StoreError> {
-        self.store.dyn_save_with_records(&kind, &writes).await
+        self.store.save_with_records(&kind, &writes).await
     }
 
     async fn scan_records(&self, kind: String, scan: RecordScan) -> Result<Vec<Record>, StoreError> {
-        self.store.dyn_scan_records(&kind, &scan).await
+        self.store.scan_records(&kind, &scan).await
     }
 
     async fn remove_records(&self, kind: String, removals: Vec<RecordRemoval>) -> Result<Vec<bool>, StoreError> {
-        self.store.dyn_remove_records(&kind, &removals).await
+        self.store.remove_records(&kind, &removals).await
     }
 }
 
@@ -221,7 +222,7 @@ impl RemoteStore {
                 Err(CallError::NoSuchMethod(method)) if has_started => return Err(unsupported(&method)),
                 // A server that has just started may have had no methods at all.
                 Err(CallError::NoSuchMethod(_)) => {
-                    self.save_states(kind, &[]).await?;
+                    self.save(kind, &[]).await?;
                     has_started = true;
                 }
                 result => return self.on_result(result),
@@ -240,59 +241,63 @@ impl RemoteStore {
     }
 }
 
-impl_store!(RemoteStore, BoxFuture; fn max_write_size(&self) -> usize {
-    self.max_message_size.load(Ordering::Relaxed).saturating_sub(REQUEST_OVERHEAD)
-});
+impl Store for RemoteStore {
+    boxed_operations!(RemoteStore, BoxFuture);
+
+    fn max_write_size(&self) -> usize {
+        self.max_message_size.load(Ordering::Relaxed).saturating_sub(REQUEST_OVERHEAD)
+    }
+}
 
 impl RemoteStore {
-    async fn read_rows(&self, kind: &str, prefix: &str) -> Result<Vec<Row>, StoreError> {
+    async fn rows(&self, kind: &str, prefix: &str) -> Result<Vec<Row>, StoreError> {
         self.call(self.client.rows(kind.to_owned(), prefix.to_owned())).await
     }
 
-    async fn swap_rows(&self, kind: &str, changes: &[Change]) -> Result<Vec<bool>, StoreError> {
+    async fn swap(&self, kind: &str, changes: &[Change]) -> Result<Vec<bool>, StoreError> {
         self.call(self.client.swap(kind.to_owned(), changes.to_vec())).await
     }
 
-    async fn load_states(&self, kind: &str, keys: &[Key]) -> Result<Vec<Option<Bytes>>, StoreError> {
+    async fn load(&self, kind: &str, keys: &[Key]) -> Result<Vec<Option<Bytes>>, StoreError> {
         self.call_for_some(kind, keys.len(), |len| self.client.load(kind.to_owned(), keys[..len].to_vec())).await
     }
 
-    async fn load_timed_states(&self, kind: &str, keys: &[Key]) -> Result<Vec<TimedState>, StoreError> {
+    async fn load_timed(&self, kind: &str, keys: &[Key]) -> Result<Vec<TimedState>, StoreError> {
         self.call_for_some(kind, keys.len(), |len| self.client.load_timed(kind.to_owned(), keys[..len].to_vec())).await
     }
 
-    async fn read_timers(&self, kind: &str, scan: &TimerScan) -> Result<Vec<(u64, Key)>, StoreError> {
+    async fn scan_timers(&self, kind: &str, scan: &TimerScan) -> Result<Vec<(u64, Key)>, StoreError> {
         let call = |len| self.client.scan_timers(kind.to_owned(), TimerScan { limit: len as u16, ..scan.clone() });
         self.call_for_some(kind, scan.limit.into(), call).await
     }
 
-    async fn read_keys(&self, kind: &str, scan: &KeyScan) -> Result<Vec<Key>, StoreError> {
+    async fn scan_keys(&self, kind: &str, scan: &KeyScan) -> Result<Vec<Key>, StoreError> {
         let call = |len| self.client.scan_keys(kind.to_owned(), KeyScan { limit: len as u16, ..scan.clone() });
         self.call_for_some(kind, scan.limit.into(), call).await
     }
 
-    async fn delete_tombstones(&self, kind: &str, scan: &KeyScan) -> Result<Option<Key>, StoreError> {
+    async fn remove_tombstones(&self, kind: &str, scan: &KeyScan) -> Result<Option<Key>, StoreError> {
         self.call_for_some(kind, 1, |_| self.client.remove_tombstones(kind.to_owned(), scan.clone())).await
     }
 
-    async fn add_records(&self, kind: &str, writes: &[RecordWrite]) -> Result<Vec<SaveOutcome>, StoreError> {
+    async fn save_with_records(&self, kind: &str, writes: &[RecordWrite]) -> Result<Vec<SaveOutcome>, StoreError> {
         self.call_for_some(kind, 1, |_| self.client.save_with_records(kind.to_owned(), writes.to_vec())).await
     }
 
-    async fn read_records(&self, kind: &str, scan: &RecordScan) -> Result<Vec<Record>, StoreError> {
+    async fn scan_records(&self, kind: &str, scan: &RecordScan) -> Result<Vec<Record>, StoreError> {
         let call = |len| self.client.scan_records(kind.to_owned(), RecordScan { limit: len as u16, ..scan.clone() });
         self.call_for_some(kind, scan.limit.into(), call).await
     }
 
-    async fn delete_records(&self, kind: &str, removals: &[RecordRemoval]) -> Result<Vec<bool>, StoreError> {
+    async fn remove_records(&self, kind: &str, removals: &[RecordRemoval]) -> Result<Vec<bool>, StoreError> {
         self.call_for_some(kind, 1, |_| self.client.remove_records(kind.to_owned(), removals.to_vec())).await
     }
 
-    async fn save_states(&self, kind: &str, writes: &[Write]) -> Result<Vec<bool>, StoreError> {
+    async fn save(&self, kind: &str, writes: &[Write]) -> Result<Vec<bool>, StoreError> {
         self.call(self.client.save(kind.to_owned(), writes.to_vec())).await
     }
 
-    async fn replace_states(&self, kind: &str, writes: &[CheckedWrite]) -> Result<Vec<SaveOutcome>, StoreError> {
+    async fn save_checked(&self, kind: &str, writes: &[CheckedWrite]) -> Result<Vec<SaveOutcome>, StoreError> {
         let generation = self.membership.member(&self.server).map(|member| member.id);
         if generation.is_none() || *lock(&self.unchecked_server) != generation {
             match self.call_for_some(kind, 1, |_| self.client.save_checked(kind.to_owned(), writes.to_vec())).await {
@@ -304,6 +309,6 @@ impl RemoteStore {
             return Err(unsupported("save_checked"));
         }
         warn_of_unchecked_saves(self.server.as_str());
-        self.save_states(kind, &without_checks(writes)).await.map(outcomes)
+        self.save(kind, &without_checks(writes)).await.map(outcomes)
     }
 }

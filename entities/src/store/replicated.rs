@@ -27,6 +27,7 @@ mod findings;
 mod format;
 mod installation;
 mod log;
+mod methods;
 #[cfg(feature = "metrics")]
 mod metrics;
 mod network;
@@ -56,24 +57,21 @@ use std::fmt;
 use std::path::Path;
 use std::sync::Arc;
 
+use distribute::Node;
 use distribute::node::IntoNodeName;
-use distribute::{Bytes, Node};
 use tokio::task::spawn_blocking;
 
 pub use self::backup::BackupInfo;
-use self::client::{Client, unexpected};
-use self::operation::{Action, MAX_WRITE_SIZE, Output, Query};
+use self::client::Client;
+use self::operation::MAX_WRITE_SIZE;
 use self::start::Arguments;
+use super::Store;
+use super::operations::boxed_operations;
 use super::sqlite::opening::absolute;
 use super::sqlite::stopped;
 use super::voters::status::List;
-use super::{
-    Change, CheckedWrite, KeyScan, Record, RecordRemoval, RecordScan, RecordWrite, Row, SaveOutcome, Store, TimedState,
-    TimerScan, Write, impl_store,
-};
 use crate::BoxFuture;
 use crate::error::StoreError;
-use crate::key::Key;
 
 /// A store that survives the loss of a machine, without a database server. Cheap to clone.
 ///
@@ -250,35 +248,10 @@ impl fmt::Debug for ReplicatedStore {
     }
 }
 
-impl_store!(ReplicatedStore, BoxFuture; fn max_write_size(&self) -> usize {
-    MAX_WRITE_SIZE
-});
+impl Store for ReplicatedStore {
+    boxed_operations!(ReplicatedStore, BoxFuture);
 
-/// Defines each method that `impl_store` expects as an update or a query, with the variant of its output.
-macro_rules! operations {
-    ($($name:ident($input:ty) -> $output:ty = $call:ident($operation:path) as $variant:ident;)*) => {
-        impl ReplicatedStore {$(
-            async fn $name(&self, kind: &str, input: &$input) -> Result<$output, StoreError> {
-                match self.0.$call(kind, $operation(input.to_owned())).await? {
-                    Output::$variant(output) => Ok(output),
-                    _ => Err(unexpected()),
-                }
-            }
-        )*}
-    };
-}
-
-operations! {
-    read_rows(str) -> Vec<Row> = query(Query::Rows) as Rows;
-    swap_rows([Change]) -> Vec<bool> = update(Action::Swap) as Passed;
-    load_states([Key]) -> Vec<Option<Bytes>> = query(Query::Load) as States;
-    save_states([Write]) -> Vec<bool> = update(Action::Save) as Passed;
-    replace_states([CheckedWrite]) -> Vec<SaveOutcome> = update(Action::SaveChecked) as Outcomes;
-    load_timed_states([Key]) -> Vec<TimedState> = query(Query::LoadTimed) as TimedStates;
-    read_timers(TimerScan) -> Vec<(u64, Key)> = query(Query::ScanTimers) as Timers;
-    read_keys(KeyScan) -> Vec<Key> = query(Query::ScanKeys) as Keys;
-    delete_tombstones(KeyScan) -> Option<Key> = update(Action::RemoveTombstones) as LastKey;
-    add_records([RecordWrite]) -> Vec<SaveOutcome> = update(Action::SaveWithRecords) as Outcomes;
-    read_records(RecordScan) -> Vec<Record> = query(Query::ScanRecords) as Records;
-    delete_records([RecordRemoval]) -> Vec<bool> = update(Action::RemoveRecords) as Passed;
+    fn max_write_size(&self) -> usize {
+        MAX_WRITE_SIZE
+    }
 }

@@ -24,9 +24,10 @@ use self::opening::{Format, IfMissing, absolute, connect, connect_checked, open_
 use self::room::{Purpose, Room};
 use self::tables::Tables;
 use self::write_lock::WriteLock;
+use super::operations::{SyncFuture, boxed_operations};
 use super::{
-    Change, CheckedWrite, KeyScan, Record, RecordRemoval, RecordScan, RecordWrite, Row, SaveOutcome, Store, SyncFuture,
-    TimedState, TimerScan, Write, impl_store,
+    Change, CheckedWrite, KeyScan, Record, RecordRemoval, RecordScan, RecordWrite, Row, SaveOutcome, Store, TimedState,
+    TimerScan, Write,
 };
 use crate::error::StoreError;
 use crate::key::Key;
@@ -303,9 +304,13 @@ pub(super) fn store_error(path: &Path, error: &rusqlite::Error) -> StoreError {
     }
 }
 
-impl_store!(SqliteStore, SyncFuture; fn checkpoint(&self) -> impl Future<Output = Result<(), StoreError>> + Send {
-    self.copy_log()
-});
+impl Store for SqliteStore {
+    boxed_operations!(SqliteStore, SyncFuture);
+
+    fn checkpoint(&self) -> impl Future<Output = Result<(), StoreError>> + Send {
+        self.copy_log()
+    }
+}
 
 impl SqliteStore {
     /// Waits for no other process. Their reads can keep a part of the log from being copied.
@@ -323,38 +328,38 @@ impl SqliteStore {
         })
     }
 
-    async fn read_rows(&self, kind: &str, prefix: &str) -> Result<Vec<Row>, StoreError> {
+    async fn rows(&self, kind: &str, prefix: &str) -> Result<Vec<Row>, StoreError> {
         let prefix = prefix.to_owned();
         self.read(kind, move |tables| tables.rows(&prefix)).await
     }
 
-    async fn swap_rows(&self, kind: &str, changes: &[Change]) -> Result<Vec<bool>, StoreError> {
+    async fn swap(&self, kind: &str, changes: &[Change]) -> Result<Vec<bool>, StoreError> {
         let changes = changes.to_vec();
         self.write(kind, Purpose::Upkeep, move |tables| tables.swap(&changes)).await
     }
 
-    async fn load_states(&self, kind: &str, keys: &[Key]) -> Result<Vec<Option<Bytes>>, StoreError> {
+    async fn load(&self, kind: &str, keys: &[Key]) -> Result<Vec<Option<Bytes>>, StoreError> {
         let keys = keys.to_vec();
         self.read(kind, move |tables| tables.load(&keys)).await
     }
 
-    async fn load_timed_states(&self, kind: &str, keys: &[Key]) -> Result<Vec<TimedState>, StoreError> {
+    async fn load_timed(&self, kind: &str, keys: &[Key]) -> Result<Vec<TimedState>, StoreError> {
         let keys = keys.to_vec();
         self.read(kind, move |tables| tables.load_timed(&keys)).await
     }
 
-    async fn read_timers(&self, kind: &str, scan: &TimerScan) -> Result<Vec<(u64, Key)>, StoreError> {
+    async fn scan_timers(&self, kind: &str, scan: &TimerScan) -> Result<Vec<(u64, Key)>, StoreError> {
         let scan = scan.clone();
         self.read(kind, move |tables| tables.scan_timers(&scan)).await
     }
 
-    async fn read_keys(&self, kind: &str, scan: &KeyScan) -> Result<Vec<Key>, StoreError> {
+    async fn scan_keys(&self, kind: &str, scan: &KeyScan) -> Result<Vec<Key>, StoreError> {
         let scan = scan.clone();
         self.read(kind, move |tables| tables.scan_keys(&scan)).await
     }
 
     /// Examines fewer keys if the log has no room for their removal.
-    async fn delete_tombstones(&self, kind: &str, scan: &KeyScan) -> Result<Option<Key>, StoreError> {
+    async fn remove_tombstones(&self, kind: &str, scan: &KeyScan) -> Result<Option<Key>, StoreError> {
         let mut limit = scan.limit;
         loop {
             let scan = KeyScan { limit, ..scan.clone() };
@@ -365,29 +370,29 @@ impl SqliteStore {
         }
     }
 
-    async fn save_states(&self, kind: &str, writes: &[Write]) -> Result<Vec<bool>, StoreError> {
+    async fn save(&self, kind: &str, writes: &[Write]) -> Result<Vec<bool>, StoreError> {
         let writes = writes.to_vec();
         self.write(kind, Purpose::of_writes(&writes), move |tables| tables.save(&writes)).await
     }
 
-    async fn replace_states(&self, kind: &str, writes: &[CheckedWrite]) -> Result<Vec<SaveOutcome>, StoreError> {
+    async fn save_checked(&self, kind: &str, writes: &[CheckedWrite]) -> Result<Vec<SaveOutcome>, StoreError> {
         let writes = writes.to_vec();
         let purpose = Purpose::of_writes(writes.iter().map(|checked| &checked.write));
         self.write(kind, purpose, move |tables| tables.save_checked(&writes)).await
     }
 
-    async fn add_records(&self, kind: &str, writes: &[RecordWrite]) -> Result<Vec<SaveOutcome>, StoreError> {
+    async fn save_with_records(&self, kind: &str, writes: &[RecordWrite]) -> Result<Vec<SaveOutcome>, StoreError> {
         let writes = writes.to_vec();
         self.write(kind, Purpose::of_records(&writes), move |tables| tables.save_with_records(&writes)).await
     }
 
-    async fn read_records(&self, kind: &str, scan: &RecordScan) -> Result<Vec<Record>, StoreError> {
+    async fn scan_records(&self, kind: &str, scan: &RecordScan) -> Result<Vec<Record>, StoreError> {
         let scan = scan.clone();
         self.read(kind, move |tables| tables.scan_records(&scan)).await
     }
 
     /// Uses several transactions if the log has no room for one.
-    async fn delete_records(&self, kind: &str, removals: &[RecordRemoval]) -> Result<Vec<bool>, StoreError> {
+    async fn remove_records(&self, kind: &str, removals: &[RecordRemoval]) -> Result<Vec<bool>, StoreError> {
         let mut passed = Vec::new();
         let mut max_len = removals.len();
         while passed.len() < removals.len() {

@@ -77,7 +77,7 @@ fn export_boxed<'a>(
     progress: Progress<'a>,
 ) -> Transfer<'a> {
     Box::pin(async move {
-        let rows = store.dyn_rows(kind, "").await?;
+        let rows = store.rows(kind, "").await?;
         if rows.is_empty() || rows.iter().any(|row| row.name == IMPORT_ROW) {
             return Err(TransferError::UnknownKind(kind.to_owned()));
         }
@@ -109,13 +109,13 @@ fn export_boxed<'a>(
             return Err(TransferError::HostsRunning(kind.to_owned()));
         }
         // Last, so that no state is from a later epoch.
-        file.finish(&store.dyn_rows(kind, SHARD_PREFIX).await?).await
+        file.finish(&store.rows(kind, SHARD_PREFIX).await?).await
     })
 }
 
 /// A store without the methods for records has none, unless it hides the records of queues.
 async fn has_records(store: &dyn DynStore, kind: &str) -> Result<bool, StoreError> {
-    match store.dyn_scan_records(kind, &RecordScan { limit: 1, ..RecordScan::all() }).await {
+    match store.scan_records(kind, &RecordScan { limit: 1, ..RecordScan::all() }).await {
         Err(StoreError::Unsupported(_)) if kind != QUEUE_KIND => Ok(false),
         records => Ok(!records?.is_empty()),
     }
@@ -126,7 +126,7 @@ async fn next_records(
     kind: &str,
     scan: &mut RecordScan,
 ) -> Result<Option<Vec<Record>>, StoreError> {
-    let records = store.dyn_scan_records(kind, scan).await?;
+    let records = store.scan_records(kind, scan).await?;
     let Some(last) = records.last() else { return Ok(None) };
     scan.continue_after(last);
     Ok(Some(records))
@@ -140,7 +140,7 @@ async fn have_hosts_run(
     started: Instant,
 ) -> Result<bool, StoreError> {
     sleep_until(started + before.iter().filter_map(lease_duration).max().unwrap_or_default()).await;
-    let after = store.dyn_rows(kind, "").await?;
+    let after = store.rows(kind, "").await?;
     Ok(after.len() != before.len() || after.iter().any(|row| !before.contains(row)))
 }
 
@@ -150,7 +150,7 @@ async fn load_some(
     kind: &str,
     keys: &mut Vec<Key>,
 ) -> Result<Vec<(Key, TimedState)>, StoreError> {
-    let states = store.dyn_load_timed(kind, keys).await?;
+    let states = store.load_timed(kind, keys).await?;
     if !(1..=keys.len()).contains(&states.len()) {
         return Err(StoreError::Unavailable(format!("{} results for {} keys", states.len(), keys.len())));
     }

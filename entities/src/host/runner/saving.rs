@@ -103,7 +103,7 @@ impl Runner<'_> {
     }
 
     fn check_write_size(self, state: &Envelope) -> Result<(), String> {
-        let max = self.host.shards.store.dyn_max_write_size().saturating_sub(self.activation.key.len());
+        let max = self.host.shards.store.max_write_size().saturating_sub(self.activation.key.len());
         if state.body_len() + MAX_HEADER_SIZE <= max {
             return Ok(());
         }

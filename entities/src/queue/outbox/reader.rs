@@ -85,7 +85,7 @@ impl Reader {
     }
 
     pub(super) fn max_size(&self) -> usize {
-        let max_message_size = self.outbox.max_message_size.min(self.outbox.store.dyn_max_write_size());
+        let max_message_size = self.outbox.max_message_size.min(self.outbox.store.max_write_size());
         PAGE_SIZE.min(max_message_size.div_ceil(4))
     }
 

@@ -148,7 +148,7 @@ impl Outbox {
         let writes: Vec<_> = shards.into_iter().filter_map(write).collect();
         if !writes.is_empty() {
             tracing::debug!(target: TARGET, kind = self.kind, shards = writes.len(), "outbox saves a step of the clock");
-            within(STORE_TIMEOUT, self.store.dyn_save_with_records(self.kind, &writes)).await?;
+            within(STORE_TIMEOUT, self.store.save_with_records(self.kind, &writes)).await?;
         }
         Ok(())
     }

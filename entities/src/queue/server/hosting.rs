@@ -184,7 +184,7 @@ impl ShardUser for Sections {
 /// Fails if the store cannot keep sections.
 async fn try_each_method(store: &dyn DynStore) -> Result<(), StoreError> {
     try_records(store, KIND).await?;
-    store.dyn_scan_keys(KIND, &KeyScan { limit: 1, ..KeyScan::new("") }).await?;
+    store.scan_keys(KIND, &KeyScan { limit: 1, ..KeyScan::new("") }).await?;
     Ok(())
 }
 

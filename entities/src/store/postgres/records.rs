@@ -20,7 +20,11 @@ impl PostgresStore {
         Ok(())
     }
 
-    pub(super) async fn add_records(&self, kind: &str, writes: &[RecordWrite]) -> Result<Vec<SaveOutcome>, StoreError> {
+    pub(super) async fn save_with_records(
+        &self,
+        kind: &str,
+        writes: &[RecordWrite],
+    ) -> Result<Vec<SaveOutcome>, StoreError> {
         let _turn = self.0.turn_of_states().await;
         self.create_record_table().await?;
         let statement = if writes.iter().any(|write| timer(write) != TimerChange::Keep) {
@@ -56,7 +60,7 @@ impl PostgresStore {
         listed_positions(&self.0.run(sql::REPETITIONS, arguments).await?, writes.len())
     }
 
-    pub(super) async fn read_records(&self, kind: &str, scan: &RecordScan) -> Result<Vec<Record>, StoreError> {
+    pub(super) async fn scan_records(&self, kind: &str, scan: &RecordScan) -> Result<Vec<Record>, StoreError> {
         let _turn = self.0.turn_of_states().await;
         if !self.has_record_table().await? {
             return Ok(Vec::new());
@@ -74,7 +78,7 @@ impl PostgresStore {
         rows.iter().map(record).collect()
     }
 
-    pub(super) async fn delete_records(&self, kind: &str, removals: &[RecordRemoval]) -> Result<Vec<bool>, StoreError> {
+    pub(super) async fn remove_records(&self, kind: &str, removals: &[RecordRemoval]) -> Result<Vec<bool>, StoreError> {
         let _turn = self.0.turn_of_states().await;
         self.create_record_table().await?;
         let arguments = vec![

@@ -44,9 +44,9 @@ impl PostgresStore {
         Ok(())
     }
 
-    pub(super) async fn load_timed_states(&self, kind: &str, keys: &[Key]) -> Result<Vec<TimedState>, StoreError> {
+    pub(super) async fn load_timed(&self, kind: &str, keys: &[Key]) -> Result<Vec<TimedState>, StoreError> {
         if !self.has_timer_table().await? {
-            return Ok(self.load_states(kind, keys).await?.into_iter().map(TimedState::without_timer).collect());
+            return Ok(self.load(kind, keys).await?.into_iter().map(TimedState::without_timer).collect());
         }
         let _turn = self.0.turn_of_states().await;
         let rows = self.0.read(sql::LOAD_TIMED, || load_arguments(kind, keys)).await?;
@@ -58,7 +58,7 @@ impl PostgresStore {
         rows.iter().map(timed).collect()
     }
 
-    pub(super) async fn read_timers(&self, kind: &str, scan: &TimerScan) -> Result<Vec<(u64, Key)>, StoreError> {
+    pub(super) async fn scan_timers(&self, kind: &str, scan: &TimerScan) -> Result<Vec<(u64, Key)>, StoreError> {
         if !self.has_timer_table().await? {
             return Ok(Vec::new());
         }
@@ -73,12 +73,12 @@ impl PostgresStore {
         rows.iter().map(|row| Ok((value::<i64>(row, 1)?.cast_unsigned(), key(row)?))).collect()
     }
 
-    pub(super) async fn read_keys(&self, kind: &str, scan: &KeyScan) -> Result<Vec<Key>, StoreError> {
+    pub(super) async fn scan_keys(&self, kind: &str, scan: &KeyScan) -> Result<Vec<Key>, StoreError> {
         let _turn = self.0.turn_of_states().await;
         self.0.read(sql::KEYS, || scan_arguments(kind, scan)).await?.iter().map(key).collect()
     }
 
-    pub(super) async fn delete_tombstones(&self, kind: &str, scan: &KeyScan) -> Result<Option<Key>, StoreError> {
+    pub(super) async fn remove_tombstones(&self, kind: &str, scan: &KeyScan) -> Result<Option<Key>, StoreError> {
         let _turn = self.0.turn_of_states().await;
         self.0.run(sql::REMOVE_TOMBSTONES, scan_arguments(kind, scan)).await?.first().map(key).transpose()
     }

@@ -41,7 +41,7 @@ pub(super) struct Importer<'a> {
 impl<'a> Importer<'a> {
     /// Also returns whether an unfinished import may have written keys.
     async fn open(store: &'a dyn DynStore, kind: &'a str) -> Result<(Self, bool)> {
-        let rows = store.dyn_rows(kind, "").await?;
+        let rows = store.rows(kind, "").await?;
         let has_written = rows.iter().any(|row| row.name == IMPORT_ROW && row.value == WRITING);
         let versions = rows.into_iter().map(|row| (row.name, row.version)).collect();
         Ok((Self { store, kind, versions, batch: Vec::new(), records: Vec::new(), batch_size: 0 }, has_written))
@@ -93,7 +93,7 @@ impl<'a> Importer<'a> {
         let hosts = self.versions.iter().filter(|(name, _)| name.starts_with(HOST_PREFIX) && *name != IMPORT_ROW);
         let changes: Vec<_> =
             hosts.map(|(name, &version)| Change { name: name.clone(), version, value: None }).collect();
-        self.store.dyn_swap(self.kind, &changes).await?;
+        self.store.swap(self.kind, &changes).await?;
         Ok(())
     }
 
@@ -111,8 +111,8 @@ impl<'a> Importer<'a> {
     }
 
     async fn check_unused(&self) -> Result<()> {
-        let hosts = self.store.dyn_rows(self.kind, HOST_PREFIX).await?;
-        if !self.store.dyn_scan_keys(self.kind, &KeyScan::new("")).await?.is_empty() {
+        let hosts = self.store.rows(self.kind, HOST_PREFIX).await?;
+        if !self.store.scan_keys(self.kind, &KeyScan::new("")).await?.is_empty() {
             return Err(TransferError::InUse("it has keys"));
         }
         if has_records(self.store, self.kind).await? {
@@ -145,8 +145,8 @@ impl<'a> Importer<'a> {
         while let Some(records) = next_records(self.store, self.kind, &mut scan).await? {
             let removal = |Record { shard, name, .. }| RecordRemoval { shard, epoch: self.epoch(shard), name };
             let removals: Vec<_> = records.into_iter().map(removal).collect();
-            for part in parts(&removals, self.store.dyn_max_write_size(), RecordRemoval::encoded_size) {
-                if self.store.dyn_remove_records(self.kind, part).await?.contains(&false) {
+            for part in parts(&removals, self.store.max_write_size(), RecordRemoval::encoded_size) {
+                if self.store.remove_records(self.kind, part).await?.contains(&false) {
                     return Err(DISPLACED);
                 }
             }
@@ -174,14 +174,14 @@ impl<'a> Importer<'a> {
         let batch = std::mem::take(&mut self.batch);
         let records = std::mem::take(&mut self.records);
         self.batch_size = 0;
-        let max_size = self.store.dyn_max_write_size();
+        let max_size = self.store.max_write_size();
         for writes in parts(&records, max_size, RecordWrite::encoded_size) {
-            if self.store.dyn_save_with_records(self.kind, writes).await? != vec![SaveOutcome::Saved; writes.len()] {
+            if self.store.save_with_records(self.kind, writes).await? != vec![SaveOutcome::Saved; writes.len()] {
                 return Err(DISPLACED);
             }
         }
         for writes in parts(&batch, max_size, CheckedWrite::encoded_size) {
-            if self.store.dyn_save_checked(self.kind, writes).await? != vec![SaveOutcome::Saved; writes.len()] {
+            if self.store.save_checked(self.kind, writes).await? != vec![SaveOutcome::Saved; writes.len()] {
                 return Err(DISPLACED);
             }
         }
@@ -197,9 +197,7 @@ impl<'a> Importer<'a> {
         }
         let removed = self.mark(None).await;
         // Without its row, the import is complete and cannot be repeated.
-        if matches!(removed, Err(TransferError::Store(_)))
-            && self.store.dyn_rows(self.kind, IMPORT_ROW).await?.is_empty()
-        {
+        if matches!(removed, Err(TransferError::Store(_))) && self.store.rows(self.kind, IMPORT_ROW).await?.is_empty() {
             return Ok(());
         }
         removed
@@ -220,10 +218,6 @@ impl<'a> Importer<'a> {
             changes.push(Change { name, version: *version, value });
             *version += 1;
         }
-        if self.store.dyn_swap(self.kind, &changes).await? == vec![true; changes.len()] {
-            Ok(())
-        } else {
-            Err(DISPLACED)
-        }
+        if self.store.swap(self.kind, &changes).await? == vec![true; changes.len()] { Ok(()) } else { Err(DISPLACED) }
     }
 }
