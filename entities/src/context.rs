@@ -13,7 +13,7 @@ use crate::key::Key;
 use crate::lock;
 use crate::phase::Phase;
 use crate::queue::Queue;
-use crate::queue::outbox::Outgoing;
+use crate::queue::outgoing::Outgoing;
 
 /// Values that all entities of a host share.
 #[derive(Clone)]

@@ -118,6 +118,7 @@ mod local_outbox;
 mod lost_runs;
 mod name;
 pub(crate) mod outbox;
+pub(crate) mod outgoing;
 pub(crate) mod protocol;
 mod queues;
 mod requests;

@@ -56,7 +56,7 @@ const LAYERS_OF_ENTITIES: Layers = &[
     &["store", "ownership", "router"],
     &["shards"],
     // Values and formats of queues.
-    &["queue/cause queue/clock queue/error queue/item queue/name queue/protocol queue/stored queue/outbox/outgoing"],
+    &["queue/cause queue/clock queue/error queue/item queue/name queue/protocol queue/stored queue/outgoing"],
     &["context"],
     &["client entity"],
     &["queue/guest queue/requests queue/outbox"],

@@ -17,8 +17,8 @@ disable "a worker keeps its jobs between calls" queue/worker/call.rs 'self.strea
 disable "a job needs room" queue/worker/jobs.rs 'room.permits.split(permits)' 'room.permits.split(0)'
 disable "a message forces a save" host/runner/saving.rs '!changes_timers && outgoing.is_empty()' '!changes_timers'
 disable "a message ends a deferral" host/runner.rs 'unsaved.outgoing.is_empty()' true
-disable "an invalid message discards the change" queue/outbox/outgoing.rs 'Some(Box::new(error))' None
-disable "an outbox keeps the order of its writes" queue/outbox/outgoing.rs 'format!("{prefix}{section} {stamp} {index:08x} {shard:03x}")' \
+disable "an invalid message discards the change" queue/outgoing.rs 'Some(Box::new(error))' None
+disable "an outbox keeps the order of its writes" queue/outgoing.rs 'format!("{prefix}{section} {stamp} {index:08x} {shard:03x}")' \
     'format!("{prefix}{section} {index:08x} {stamp} {shard:03x}")'
 
 # Few seeds have this sequence of faults.

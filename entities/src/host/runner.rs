@@ -24,7 +24,7 @@ use super::{Host, Warning};
 use crate::context::{EntityContext, RUNNING, Running};
 use crate::phase::Phase;
 use crate::protocol::Rejection;
-use crate::queue::outbox::Outgoing;
+use crate::queue::outgoing::Outgoing;
 use crate::store::Digest;
 use crate::{BoxFuture, TARGET, lock};
 

@@ -10,7 +10,8 @@ use distribute::{Bytes, Effect, Message, Node};
 use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, timeout_at};
 
-use super::outbox::{Outbox, Outgoing, within};
+use super::outbox::{Outbox, within};
+use super::outgoing::Outgoing;
 use super::requests::Requests;
 use super::sending::Destination;
 use super::{OutboxStats, Queue, QueueError, RefusedMessage, Sending};

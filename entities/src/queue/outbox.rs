@@ -5,7 +5,6 @@
 
 mod forwarder;
 mod obstacles;
-mod outgoing;
 mod reader;
 mod readings;
 mod timeline;
@@ -26,10 +25,9 @@ use tokio::time::{sleep, timeout};
 use self::forwarder::Forwarder;
 use self::obstacles::Obstacles;
 pub use self::obstacles::RefusedMessage;
-pub(crate) use self::outgoing::Outgoing;
-use self::outgoing::{DELAYED_PREFIX, PREFIX};
 use self::timeline::Timelines;
 use super::name::SectionKey;
+use super::outgoing::{DELAYED_PREFIX, Outgoing, PREFIX};
 use super::requests::Requests;
 use super::{OutboxStats, QueueError, TARGET};
 use crate::error::{StoreError, explain};

@@ -8,7 +8,7 @@ use distribute::Message;
 
 use super::item::{Item, Items, MessageId};
 use super::name::SectionKey;
-use super::outbox::Outgoing;
+use super::outgoing::Outgoing;
 use super::protocol::{Command, Options, Reply, Source};
 use super::requests::Requests;
 use super::stored::delay_millis;

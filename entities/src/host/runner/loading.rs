@@ -15,7 +15,7 @@ use crate::host::activations::{Access, Failure, Loaded, Rest};
 use crate::host::kind::{State, catch_panic};
 use crate::phase::Phase;
 use crate::protocol::Rejection;
-use crate::queue::outbox::Outgoing;
+use crate::queue::outgoing::Outgoing;
 use crate::store::{TimedState, digest};
 use crate::{TARGET, lock};
 

@@ -18,7 +18,7 @@ use crate::host::activations::Reply;
 use crate::host::kind::{State, Value, catch_panic};
 use crate::phase::Phase;
 use crate::protocol::Rejection;
-use crate::queue::outbox::Outgoing;
+use crate::queue::outgoing::Outgoing;
 use crate::shards::batcher;
 use crate::store::{Cause, CheckedWrite, Digest, RecordWrite, SaveOutcome, TimedState, TimerChange, Write, digest};
 

@@ -8,13 +8,13 @@ use std::sync::Arc;
 
 use tokio::time::Instant;
 
-use super::outgoing::{DELAYED_PREFIX, PREFIX};
 use super::timeline::end_of_series;
 use super::waiting::Waiting;
 use super::{Outbox, order};
 use crate::error::StoreError;
 use crate::queue::item::{PAGE_LEN, PAGE_SIZE};
 use crate::queue::name::SectionKey;
+use crate::queue::outgoing::{DELAYED_PREFIX, PREFIX};
 use crate::shards::Epochs;
 use crate::store::{Record, RecordScan};
 

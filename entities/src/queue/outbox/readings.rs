@@ -10,7 +10,6 @@ use std::time::Duration;
 use distribute::__companion::Backoff;
 use tokio::time::sleep;
 
-use super::outgoing::{DELAYED_PREFIX, Outgoing, PREFIX};
 use super::timeline::{Found, Now};
 use super::waiting::Waiting;
 use super::{AFTER_FAILURE, Outbox, STORE_TIMEOUT, within};
@@ -18,6 +17,7 @@ use crate::error::StoreError;
 use crate::lock;
 use crate::queue::TARGET;
 use crate::queue::clock::{MIN_STEP, Steps, system_time};
+use crate::queue::outgoing::{DELAYED_PREFIX, Outgoing, PREFIX};
 use crate::queue::stored::{Millis, Reading, seal, unseal};
 use crate::shards::Epochs;
 use crate::store::{Record, RecordWrite};

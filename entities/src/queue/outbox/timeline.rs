@@ -7,8 +7,8 @@
 use std::collections::BTreeMap;
 
 use super::order;
-use super::outgoing::Stamp;
 use super::waiting::Waiting;
+use crate::queue::outgoing::Stamp;
 use crate::queue::stored::{Delay, Millis, Reading};
 use crate::shards::Epochs;
 use crate::store::Record;

@@ -1,8 +1,8 @@
 //! A message that was read from the records of an outbox.
 
-use super::outgoing::DELAYED_PREFIX;
 use crate::error::StoreError;
 use crate::queue::item::Item;
+use crate::queue::outgoing::DELAYED_PREFIX;
 use crate::queue::stored::{Delay, DelayedItem, unseal};
 use crate::store::Record;
 

@@ -20,7 +20,7 @@ pub(super) const DELAYED_PREFIX: &str = "outbox-later ";
 const RECORD_OVERHEAD: usize = 125;
 const DELAY_OVERHEAD: usize = 32;
 
-/// The place of a message in the [timeline](super::timeline) of its outbox.
+/// The place of a message in the timeline of its outbox.
 #[derive(Clone, Copy)]
 pub(super) struct Stamp {
     pub(super) series: u64,
@@ -60,7 +60,7 @@ impl Outgoing {
         }
     }
 
-    pub(in crate::queue) fn one(section: SectionKey, item: Item, delay: Duration) -> Self {
+    pub(super) fn one(section: SectionKey, item: Item, delay: Duration) -> Self {
         let delay = (!delay.is_zero()).then(|| delay_millis(delay));
         let size = section.key().len() + item.size() + RECORD_OVERHEAD + delay.map_or(0, |_| DELAY_OVERHEAD);
         Self { messages: vec![(section, item, delay)], size, error: None }
