@@ -20,7 +20,7 @@ pub(super) const DELAYED_PREFIX: &str = "outbox-later ";
 const RECORD_OVERHEAD: usize = 125;
 const DELAY_OVERHEAD: usize = 32;
 
-/// The place of a message in the timeline of its outbox.
+/// The place of a message among the records of its outbox.
 #[derive(Clone, Copy)]
 pub(super) struct Stamp {
     pub(super) series: u64,
@@ -93,7 +93,7 @@ impl Outgoing {
         of_queue.map(|(_, item, _)| Ok((item.key.to_string(), decode(&item.envelope()?, None)?))).collect()
     }
 
-    /// Both times of a delayed record are from one reading, because the next owner continues the timeline from them.
+    /// Both times of a delayed record are from one reading, because the next owner continues the clock from them.
     pub(super) fn into_records(self, shard: u16, now: Reading, sequence: u64) -> Vec<Record> {
         assert!(self.error.is_none(), "the messages are checked before their save");
         let record = |(index, (section, item, delay)): (_, Addressed)| {

@@ -1,375 +1,449 @@
-//! The task of one lane of an outbox.
+//! The forwarding of the records for one section. A forwarder exists while there are such records.
+//!
+//! It works in rounds, and has one [`Output`] in progress at a time. A round passes through these [`State`]s:
+//!
+//! ```text
+//! Resuming                                     if the host has other shards than before
+//! Fetching → Preparing → Sending → Removing    for each kind of refusal whose retry is due
+//! Reading  → Preparing → Sending → Removing    for the next batch; only delayed messages need `Preparing`
+//!     └ no batch → Releasing → the end, or Blocked if records remain
+//! ```
+//!
+//! A failure in any state leads to `Pausing`, and then to the next round.
 
-use std::collections::BTreeMap;
-use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use distribute::__companion::{Backoff, BackoffPolicy};
-use distribute::Effect;
-use distribute::error::CallError;
-use tokio::time::{Instant, timeout_at};
-
-use super::obstacles::{Obstacle, RefusedMessage};
-use super::reader::{Limits, Next, Reader};
-use super::waiting::Waiting;
-use super::{AFTER_FAILURE, Lane, Outbox};
-use crate::error::explain;
-use crate::queue::item::{GUEST_PAGE_LEN, Items, MessageId, PAGE_LEN};
-use crate::queue::name::SectionKey;
-use crate::queue::protocol::{Command, Options, Source};
-use crate::queue::stored::{HoldId, Millis};
+use super::delays::{Delays, RELEASE_TIME};
+use super::hold::Hold;
+use super::pace::Pace;
+use super::reader::{Next, Read, Reader};
+use super::records::{Stored, Waiting, removal};
+use super::refusals::{Refusal, Refusals, RefusedMessage};
+use super::sizes::Sizes;
+use super::{Context, Params};
+use crate::error::{StoreError, explain};
+use crate::queue::item::Items;
+use crate::queue::protocol::{Command, Options};
+use crate::queue::stored::Millis;
 use crate::queue::{QueueError, TARGET};
 use crate::shards::Epochs;
+use crate::store::{Record, RecordRemoval, RecordScan};
 
-const AFTER_REFUSAL: BackoffPolicy = BackoffPolicy { longest: Duration::from_secs(30), ..AFTER_FAILURE };
+pub(super) enum Output {
+    /// Give each of these shards a clock. [`Input::Done`] must follow.
+    Resume(Epochs),
+    /// Read a page of records. [`Input::Scanned`] must follow.
+    Scan(RecordScan),
+    /// Send a request to the section. [`Input::Done`] must follow.
+    Ask { command: Command, timeout: Duration },
+    /// Remove records. [`Input::Done`] must follow, with [`QueueError::Displaced`] if the store refuses an epoch.
+    Remove(Vec<RecordRemoval>),
+    /// Wait for this time. [`Input::Woken`] must follow.
+    Pause(Duration),
+    /// Wait until this time, or until the forwarder is no longer blocked. [`Input::Woken`] must follow.
+    Wait(Instant),
+    /// The section has no more records.
+    End,
+}
 
-/// Bytes of a lane for each further millisecond before a key is tried again. The reader passes its records after each try.
-const PASSED_SIZE_PER_MILLI: u64 = 16 << 10;
+pub(super) enum Input {
+    Woken,
+    Scanned(Result<Vec<Stored>, StoreError>),
+    Done(Result<(), QueueError>),
+}
 
-/// Limit for the time of one request, which doubles after each timeout.
-const MAX_TIMEOUT: Duration = Duration::from_secs(1800);
+enum State {
+    /// It has no task.
+    New,
+    /// It waits for its first round, or for the next one after a failure.
+    Pausing,
+    /// It waits for the clocks of these shards.
+    Resuming(Epochs),
+    /// It reads the record of a refused message.
+    Fetching(Retry),
+    /// It reads the next batch. `is_prepared` is set if that replaces a batch which has passed `Preparing`.
+    Reading { read: Read, is_prepared: bool },
+    /// A delay starts when its request arrives, so an empty request first waits for a gate, a host and the store.
+    Preparing(Batch),
+    /// `has_early` is set if a message is not due yet.
+    Sending { batch: Batch, delays: Vec<Millis>, has_early: bool },
+    /// The section has the batch.
+    Removing(Batch),
+    /// It lets the section forget the ids of the last batch.
+    Releasing,
+    /// Each record is held back by a refusal, or is not due and has no space in the queue.
+    Blocked,
+}
 
-/// Time in which a host appends the delayed messages that are due, and thus makes room for others.
-const RELEASE_TIME: Duration = Duration::from_secs(1);
+/// The messages of one request.
+struct Batch {
+    messages: Vec<Waiting>,
+    retry: Option<Retry>,
+}
 
-/// Size of the first batch, in bytes. It doubles with each success, so a slow path is not flooded.
-const FIRST_BATCH_SIZE: usize = 16 << 10;
+/// A further attempt of a refused message.
+struct Retry {
+    refusal: Refusal,
+    message: RefusedMessage,
+}
+
+type Step = (State, Output);
 
 pub(super) struct Forwarder {
-    outbox: Arc<Outbox>,
-    section: SectionKey,
+    state: State,
+    /// The shards of the present round.
     epochs: Epochs,
     reader: Reader,
-    batch: Limits,
-    timeout: Duration,
-    /// One for each sort of obstacle.
-    retries: [Retry; 2],
-    /// The last delayed message for each shard and length of a delay. A faster request must not let the next one pass it.
-    last_delayed: BTreeMap<(u16, Millis), LastDelayed>,
-    /// Lets the section keep the ids of `unremoved`.
-    hold: HoldId,
-    /// Names and shards of the records that were sent, and that this or another outbox may send again.
-    unremoved: BTreeMap<String, u16>,
-    /// A hold whose records are removed.
-    released: Option<HoldId>,
-}
-
-struct LastDelayed {
-    name: String,
-    /// Latest time at which it is due in the queue.
-    due: Instant,
-}
-
-/// The tries of blocked messages, one at a time.
-struct Retry {
-    backoff: Backoff,
-    /// `None` while there is no such message.
-    due: Option<Instant>,
-    previous: Option<RefusedMessage>,
+    refusals: Refusals,
+    delays: Delays,
+    hold: Hold,
+    pace: Pace,
+    sizes: Sizes,
+    /// The last failure, until the section responds again.
+    failure: Option<QueueError>,
 }
 
 impl Forwarder {
-    pub(super) fn new(outbox: Arc<Outbox>, section: SectionKey) -> Self {
-        let retry =
-            |policy| Retry { backoff: Backoff::of_weak(outbox.requests.node(), policy), due: None, previous: None };
+    /// No other forwarder of the outbox has had this number.
+    pub(super) fn new(params: &Params, number: u64) -> Self {
+        let seed = params.seed.wrapping_add(number);
         Self {
-            timeout: outbox.requests.default_timeout(),
+            state: State::New,
             epochs: Epochs::new(),
-            reader: Reader::new(outbox.clone(), section.clone()),
-            batch: Limits { len: PAGE_LEN, size: FIRST_BATCH_SIZE },
-            retries: [retry(AFTER_REFUSAL), retry(AFTER_FAILURE)],
-            last_delayed: BTreeMap::new(),
-            hold: HoldId(MessageId::random()),
-            unremoved: BTreeMap::new(),
-            released: None,
-            outbox,
-            section,
+            reader: Reader::default(),
+            refusals: Refusals::new(seed),
+            delays: Delays::default(),
+            hold: Hold::new(params.id, number),
+            pace: Pace::new(params, seed),
+            sizes: Sizes::default(),
+            failure: None,
         }
     }
 
-    pub(super) async fn run(mut self) {
-        let mut failures = 0u32;
-        loop {
-            match self.step().await {
-                Ok(true) => failures = 0,
-                Ok(false) if self.try_end().await => return,
-                Ok(false) => self.wait_while_blocked().await,
-                Err(error) => {
-                    let is_refused = self.outbox.requests.is_of_guest() && error.is_permanent();
-                    let policy = if is_refused { AFTER_REFUSAL } else { AFTER_FAILURE };
-                    let pause = Backoff::of_weak(self.outbox.requests.node(), policy).after(failures).wait(&error);
-                    failures = failures.saturating_add(1);
-                    self.on_failure(error);
-                    pause.await;
+    pub(super) fn is_new(&self) -> bool {
+        matches!(self.state, State::New)
+    }
+
+    pub(super) fn is_blocked(&self) -> bool {
+        matches!(self.state, State::Blocked) && !self.reader.has_unread()
+    }
+
+    /// Returns whether no task would notice a new record.
+    pub(super) fn is_asleep(&self) -> bool {
+        self.is_new() || self.is_blocked()
+    }
+
+    pub(super) fn has_failed(&self) -> bool {
+        self.failure.is_some()
+    }
+
+    /// Returns a reason why records wait.
+    pub(super) fn error(&self) -> Option<&QueueError> {
+        self.failure.as_ref().or_else(|| self.refusals.first_error()).or_else(|| self.delays.error())
+    }
+
+    pub(super) fn refused(&self) -> impl Iterator<Item = &RefusedMessage> {
+        self.refusals.lasting()
+    }
+
+    pub(super) fn size(&self) -> u64 {
+        self.sizes.total()
+    }
+
+    /// Returns the shards that may have delayed messages.
+    pub(super) fn shards_with_delays(&self) -> impl Iterator<Item = u16> {
+        self.sizes.shards().filter(|_| self.reader.has_delayed())
+    }
+
+    pub(super) fn keep_shards(&mut self, epochs: &Epochs) {
+        self.sizes.keep_shards(epochs);
+    }
+
+    pub(super) fn on_found(&mut self, record: &Record) {
+        self.reader.on_added(record);
+    }
+
+    pub(super) fn on_added(&mut self, record: &Record) {
+        self.reader.on_added(record);
+        self.sizes.add(record);
+    }
+
+    pub(super) fn on_deleted(&mut self, message: &RefusedMessage, record: Option<&Record>) {
+        if let Some(record) = record {
+            self.sizes.remove(record);
+        }
+        self.unblock(message);
+    }
+
+    pub(super) fn start(&mut self) {
+        assert!(self.is_new(), "a forwarder has one task");
+        self.state = State::Pausing;
+    }
+
+    pub(super) fn on_interrupted(&mut self) {
+        self.state = State::New;
+        self.epochs.clear();
+        self.hold.abandon();
+    }
+
+    pub(super) fn handle(&mut self, input: Input, context: &Context<'_>) -> Output {
+        let state = std::mem::replace(&mut self.state, State::Pausing);
+        let (state, output) = self.advance(state, input, context).unwrap_or_else(|error| self.pause(error, context));
+        self.state = state;
+        output
+    }
+
+    fn advance(&mut self, state: State, input: Input, context: &Context<'_>) -> Result<Step, QueueError> {
+        match (state, input) {
+            (State::Pausing | State::Blocked, Input::Woken) => Ok(self.start_round(context)),
+            // After a permanent error, the shards have new clocks.
+            (State::Resuming(_), Input::Done(Err(error))) if !error.is_permanent() => Err(error),
+            (State::Resuming(epochs), Input::Done(_)) => Ok(self.on_resumed(epochs, context)),
+            (State::Fetching(retry), Input::Scanned(page)) => Ok(self.on_fetched(retry, page?, context)),
+            (State::Reading { read, is_prepared }, Input::Scanned(page)) => {
+                self.on_page(read, page?, is_prepared, context)
+            }
+            // After a refusal, the batch itself shows which message is refused.
+            (State::Preparing(_), Input::Done(Err(error))) if Refusal::of(&error).is_none() => Err(error),
+            (State::Preparing(batch), Input::Done(_)) => Ok(self.on_prepared(batch, context)),
+            (State::Sending { batch, delays, has_early }, Input::Done(result)) => {
+                self.hold.on_sent(&batch.messages, &result);
+                match result {
+                    Ok(()) => Ok(self.on_sent(batch, &delays, has_early, context)),
+                    Err(error) => self.on_send_failed(batch, error, has_early, context),
                 }
             }
+            (State::Removing(batch), Input::Done(result)) => {
+                self.hold.on_removed(&batch.messages, &result);
+                result.map(|()| self.on_removed(batch, context))
+            }
+            // A hold that is not released expires.
+            (State::Releasing, Input::Done(_)) => Ok(self.end_or_wait(context)),
+            _ => unreachable!("each output gets the input that it names"),
         }
     }
 
-    fn with_lane<T>(&self, change: impl FnOnce(&mut Lane) -> T) -> T {
-        self.outbox.with_lane(&self.section, change)
+    fn start_round(&mut self, context: &Context<'_>) -> Step {
+        let epochs = context.situation.epochs;
+        if *epochs != self.epochs {
+            return (State::Resuming(epochs.clone()), Output::Resume(epochs.clone()));
+        }
+        self.retry_or_read(&Refusal::ALL, context)
     }
 
-    /// Returns false if the lane has no records to send.
-    async fn step(&mut self) -> Result<bool, QueueError> {
-        let epochs = self.outbox.epochs.borrow().clone();
-        let has_other_shards = epochs != self.epochs;
-        if has_other_shards
-            && let Err(error) = self.outbox.resume(&epochs).await
-            && !error.is_permanent()
-        {
-            return Err(error.into());
-        }
+    fn on_resumed(&mut self, epochs: Epochs, context: &Context<'_>) -> Step {
+        self.reader.set_shards(&epochs);
         self.epochs = epochs;
-        for obstacle in [Obstacle::Lasting, Obstacle::Full] {
-            if has_other_shards {
-                self.with_lane(|lane| lane.unblock_all(obstacle));
+        for refusal in Refusal::ALL {
+            self.unblock_all(refusal);
+        }
+        self.retry_or_read(&Refusal::ALL, context)
+    }
+
+    /// Continues a round in which these refusals have not had their turn.
+    fn retry_or_read(&mut self, refusals: &[Refusal], context: &Context<'_>) -> Step {
+        let now = context.situation.now.instant;
+        for &refusal in refusals {
+            if let Some(message) = self.refusals.start_retry(refusal, now) {
+                tracing::debug!(target: TARGET, section = %context.section, key = ?message.key, "outbox retries a refused message");
+                let scan = message.scan();
+                return (State::Fetching(Retry { refusal, message }), Output::Scan(scan));
             }
-            self.retry_if_due(obstacle).await?;
         }
-        if self.reader.only_due_until.take_if(|until| *until <= Instant::now()).is_some() {
-            self.batch.size = 1;
-            self.with_lane(|lane| lane.read_from(""));
+        if self.reader.include_early_if_due(now) {
+            self.pace.probe();
         }
-        self.batch.len = self.batch.len.min(if self.outbox.requests.is_of_guest() { GUEST_PAGE_LEN } else { PAGE_LEN });
-        self.batch.size = self.batch.size.min(self.reader.max_size());
-        match self.read().await? {
-            Next::Batch(batch) => self.forward_or_block(&batch).await.map(|()| true),
+        let limits = self.pace.next_limits(context.situation.max_request_size);
+        let (read, scan) = self.reader.start(limits, &self.refusals, context);
+        (State::Reading { read, is_prepared: false }, Output::Scan(scan))
+    }
+
+    fn on_fetched(&mut self, retry: Retry, page: Vec<Stored>, context: &Context<'_>) -> Step {
+        match page.into_iter().find(|stored| retry.message.is_in(stored.record())) {
+            Some(Stored::Message(waiting)) => {
+                self.prepare(Batch { messages: vec![waiting], retry: Some(retry) }, context)
+            }
+            Some(Stored::Damaged(..)) => self.end_retry(retry.refusal, context),
+            // It is removed or repaired.
+            None => {
+                self.unblock(&retry.message);
+                self.end_retry(retry.refusal, context)
+            }
+        }
+    }
+
+    fn end_retry(&mut self, refusal: Refusal, context: &Context<'_>) -> Step {
+        self.refusals.end_retry(refusal, self.sizes.total(), context.situation.now.instant);
+        self.retry_or_read(refusal.later(), context)
+    }
+
+    fn on_page(
+        &mut self,
+        read: Read,
+        page: Vec<Stored>,
+        is_prepared: bool,
+        context: &Context<'_>,
+    ) -> Result<Step, QueueError> {
+        match self.reader.on_page(read, page, &self.refusals, context) {
+            Next::Scan(read, scan) => Ok((State::Reading { read, is_prepared }, Output::Scan(scan))),
+            Next::Batch(messages) if is_prepared => Ok(self.send(Batch { messages, retry: None }, context)),
+            Next::Batch(messages) => Ok(self.prepare(Batch { messages, retry: None }, context)),
             Next::Damaged(record, error) => {
-                self.block(Obstacle::Lasting, RefusedMessage::new(&self.section, &record, None, error.into()))?;
-                Ok(false)
+                self.block(
+                    Refusal::Lasting,
+                    RefusedMessage::new(context.section, &record, None, error.into()),
+                    context,
+                )?;
+                Ok(self.end_or_wait(context))
             }
-            Next::Nothing => Ok(false),
+            Next::Nothing => Ok(self.end_or_wait(context)),
         }
     }
 
-    async fn read(&mut self) -> Result<Next, QueueError> {
-        let next = self.reader.next(&self.epochs, self.batch).await?;
-        let Next::Batch(batch) = &next else { return Ok(next) };
-        let has_waited = self.prepare_delays(batch).await?;
+    fn prepare(&mut self, batch: Batch, context: &Context<'_>) -> Step {
+        if self.delays.remaining(&batch.messages, context).is_empty() {
+            return self.send(batch, context);
+        }
+        (State::Preparing(batch), self.ask(Command::Release(self.hold.unused_id())))
+    }
+
+    fn on_prepared(&mut self, batch: Batch, context: &Context<'_>) -> Step {
+        if batch.retry.is_some() || !self.reader.has_unread() {
+            return self.send(batch, context);
+        }
         // A message that was added meanwhile may be due before the delayed ones.
-        if has_waited && self.with_lane(|lane| lane.unread.is_some()) {
-            return Ok(self.reader.again(&self.epochs, self.batch).await?);
-        }
-        Ok(next)
+        let limits = self.pace.next_limits(context.situation.max_request_size);
+        let (read, scan) = self.reader.start_again(limits, &self.refusals, context);
+        (State::Reading { read, is_prepared: true }, Output::Scan(scan))
     }
 
-    /// A delay starts when its request arrives, so an empty request first waits for a gate, a host and the store. Returns
-    /// whether the batch has needed that.
-    async fn prepare_delays(&self, batch: &[Waiting]) -> Result<bool, QueueError> {
-        if self.remaining_delays(batch).is_empty() {
-            return Ok(false);
-        }
-        let no_change = Command::Release(HoldId(MessageId::random()));
-        match self.outbox.requests.ask(&self.section, no_change, self.timeout).await {
-            // The batch meets an obstacle again, and then records it.
-            Err(error) if Obstacle::of(&error).is_none() => Err(error),
-            _ => Ok(true),
-        }
+    fn send(&mut self, batch: Batch, context: &Context<'_>) -> Step {
+        let has_early = batch.messages.iter().any(|waiting| context.clocks.is_early(waiting, context.situation.now));
+        let delays = self.delays.remaining(&batch.messages, context);
+        tracing::debug!(target: TARGET, section = %context.section, messages = batch.messages.len(), has_early, "outbox sends messages");
+        let items = Items(batch.messages.iter().map(|waiting| waiting.item.clone()).collect());
+        let options = Options { delays: delays.clone(), receipt: None };
+        let command = Command::append(items, self.hold.source(&self.epochs), options);
+        (State::Sending { batch, delays, has_early }, self.ask(command))
     }
 
-    async fn forward_or_block(&mut self, batch: &[Waiting]) -> Result<(), QueueError> {
-        let has_early = batch.iter().any(|waiting| self.outbox.remaining(waiting) > 0);
-        let Err(error) = self.forward(batch).await else {
-            if has_early {
-                self.with_lane(|lane| lane.delay_error = None);
-            }
-            self.batch = Limits { len: 2 * self.batch.len, size: FIRST_BATCH_SIZE.max(2 * self.batch.size) };
-            return Ok(());
+    fn ask(&self, command: Command) -> Output {
+        Output::Ask { command, timeout: self.pace.timeout() }
+    }
+
+    fn on_sent(&mut self, batch: Batch, delays: &[Millis], has_early: bool, context: &Context<'_>) -> Step {
+        self.delays.on_sent(&batch.messages, delays, context.situation.now.instant);
+        if has_early {
+            self.delays.set_error(None);
+        }
+        let removals = batch.messages.iter().map(|waiting| removal(&waiting.record, &self.epochs)).collect();
+        (State::Removing(batch), Output::Remove(removals))
+    }
+
+    fn on_removed(&mut self, batch: Batch, context: &Context<'_>) -> Step {
+        for waiting in &batch.messages {
+            self.sizes.remove(&waiting.record);
+        }
+        self.failure = None;
+        let Some(Retry { refusal, .. }) = batch.retry else {
+            self.pace.on_forwarded();
+            return self.start_round(context);
         };
-        if has_early && matches!(error, QueueError::TooManyDelayed(_) | QueueError::Full { .. }) {
-            self.keep_delayed(error);
-            return Ok(());
+        self.refusals.on_retry_succeeded(refusal);
+        self.unblock_all(refusal);
+        self.end_retry(refusal, context)
+    }
+
+    fn on_send_failed(
+        &mut self,
+        batch: Batch,
+        error: QueueError,
+        has_early: bool,
+        context: &Context<'_>,
+    ) -> Result<Step, QueueError> {
+        if let Some(retry) = batch.retry {
+            return self.on_retry_failed(retry, error, context);
         }
-        let Some(obstacle) = Obstacle::of(&error) else { return Err(error) };
-        // The refusal of a batch does not name its message.
-        self.batch.len = 1;
-        let [Waiting { record, item, .. }] = batch else { return Ok(()) };
-        self.block(obstacle, RefusedMessage::new(&self.section, record, Some(item.key.clone()), error))
-    }
-
-    /// A message that is not due holds up no other one, so it is no obstacle.
-    fn keep_delayed(&mut self, error: QueueError) {
-        self.warn_once(&error);
-        self.reader.only_due_until = Some(Instant::now() + RELEASE_TIME);
-        self.with_lane(|lane| {
-            lane.error = None;
-            lane.delay_error = Some(error);
-        });
-    }
-
-    fn block(&mut self, obstacle: Obstacle, message: RefusedMessage) -> Result<(), QueueError> {
-        let error = message.error.clone();
-        self.warn_once(&error);
-        if !self.with_lane(|lane| lane.obstacles.add(obstacle, message)) {
+        if has_early && matches!(error, QueueError::TooManyDelayed(_) | QueueError::Full { .. }) {
+            self.keep_early(error, context);
+        } else if let Some(refusal) = Refusal::of(&error) {
+            // The refusal of a batch does not name its message.
+            self.pace.single_out();
+            if let [Waiting { record, item, .. }] = &batch.messages[..] {
+                self.block(
+                    refusal,
+                    RefusedMessage::new(context.section, record, Some(item.key.clone()), error),
+                    context,
+                )?;
+            }
+        } else {
             return Err(error);
         }
-        self.with_lane(|lane| lane.error = None);
-        self.schedule_retry(obstacle);
-        Ok(())
+        self.pace.on_response();
+        Ok(self.start_round(context))
     }
 
-    fn schedule_retry(&mut self, obstacle: Obstacle) {
-        let passing = Duration::from_millis(self.with_lane(|lane| lane.size) / PASSED_SIZE_PER_MILLI);
-        let Retry { backoff, due, .. } = &mut self.retries[obstacle as usize];
-        due.get_or_insert_with(|| Instant::now() + backoff.next_delay().max(passing));
-    }
-
-    async fn retry_if_due(&mut self, obstacle: Obstacle) -> Result<(), QueueError> {
-        let retry = &mut self.retries[obstacle as usize];
-        if retry.due.is_none_or(|due| Instant::now() < due) {
-            return Ok(());
-        }
-        retry.previous =
-            self.outbox.with_lane(&self.section, |lane| lane.obstacles.next(obstacle, retry.previous.as_ref()));
-        if let Some(message) = retry.previous.clone() {
-            self.retry(obstacle, &message).await?;
-        }
-        self.retries[obstacle as usize].due = None;
-        if self.with_lane(|lane| lane.obstacles.has(obstacle)) {
-            self.schedule_retry(obstacle);
-        }
-        Ok(())
-    }
-
-    async fn retry(&mut self, obstacle: Obstacle, message: &RefusedMessage) -> Result<(), QueueError> {
-        let Some(record) = self.outbox.read_refused(message).await? else {
-            self.with_lane(|lane| lane.unblock(message));
-            return Ok(());
-        };
-        let Ok(waiting) = Waiting::decode(&record) else { return Ok(()) };
-        let batch = [waiting];
-        self.prepare_delays(&batch).await?;
-        match self.forward(&batch).await {
-            Ok(()) => {
-                self.retries[obstacle as usize].backoff.reset();
-                self.with_lane(|lane| lane.unblock_all(obstacle));
-            }
-            Err(error) if error == message.error => self.with_lane(|lane| lane.error = None),
+    fn on_retry_failed(&mut self, retry: Retry, error: QueueError, context: &Context<'_>) -> Result<Step, QueueError> {
+        if error == retry.message.error {
+            self.failure = None;
+        } else if Refusal::of(&error).is_some() {
             // The next batch records the new reason.
-            Err(error) if Obstacle::of(&error).is_some() => self.with_lane(|lane| lane.unblock(message)),
-            Err(error) => return Err(error),
+            self.unblock(&retry.message);
+        } else {
+            return Err(error);
         }
+        Ok(self.end_retry(retry.refusal, context))
+    }
+
+    /// A message that is not due holds up no other one, so its key is not held back.
+    fn keep_early(&mut self, error: QueueError, context: &Context<'_>) {
+        tracing::debug!(target: TARGET, section = %context.section, error = explain(&error), "outbox keeps the messages that are not due");
+        self.reader.omit_early_until(context.situation.now.instant + RELEASE_TIME);
+        self.delays.set_error(Some(error));
+        self.failure = None;
+    }
+
+    /// Holds back the key of a message. Fails if too many keys are held back, so that the whole section waits.
+    fn block(&mut self, refusal: Refusal, message: RefusedMessage, context: &Context<'_>) -> Result<(), QueueError> {
+        tracing::debug!(target: TARGET, section = %context.section, key = ?message.key, error = explain(&message.error), "outbox holds back a key");
+        self.refusals.add(refusal, message, self.sizes.total(), context.situation.now.instant)?;
+        self.failure = None;
         Ok(())
     }
 
-    /// Sends messages, and removes their records.
-    async fn forward(&mut self, batch: &[Waiting]) -> Result<(), QueueError> {
-        // The next owner of a shard may need this hold, so it is left to expire.
-        if self.unremoved.len() > 2 * PAGE_LEN || self.unremoved.values().any(|shard| !self.epochs.contains_key(shard))
-        {
-            self.replace_hold();
-        }
-        let records: Vec<_> = batch.iter().map(|waiting| &waiting.record).collect();
-        let sent = self.send(batch).await;
-        if sent.as_ref().err().is_none_or(|error| error.effect() != Effect::NotDone) {
-            self.unremoved.extend(records.iter().map(|record| (record.name.clone(), record.shard)));
-        }
-        sent?;
-        self.released = None;
-        let removed = self.outbox.remove(&self.section, &records, &self.epochs).await;
-        if removed == Err(QueueError::Displaced) {
-            self.replace_hold();
-        }
-        removed?;
-        for record in records {
-            self.unremoved.remove(&record.name);
-        }
-        if self.unremoved.is_empty() {
-            self.released = Some(self.replace_hold());
-        }
-        self.with_lane(|lane| lane.error = None);
-        Ok(())
+    fn unblock(&mut self, message: &RefusedMessage) {
+        self.refusals.remove(message);
+        self.reader.rewind();
     }
 
-    async fn send(&mut self, batch: &[Waiting]) -> Result<(), QueueError> {
-        let delays = self.remaining_delays(batch);
-        let items = Items(batch.iter().map(|waiting| waiting.item.clone()).collect());
-        let source = Source::Outbox { hold: self.hold, released: self.released };
-        let command = Command::append(items, source, Options { delays: delays.clone(), receipt: None });
-        self.outbox.requests.ask(&self.section, command, self.timeout).await?;
-        if self.last_delayed.len() > PAGE_LEN {
-            self.last_delayed.clear();
-        }
-        for (Waiting { record, delay, .. }, remaining) in batch.iter().zip(delays) {
-            if let Some(delay) = delay.filter(|_| remaining > 0) {
-                let due = Instant::now() + Duration::from_millis(remaining);
-                self.last_delayed.insert((record.shard, delay.length), LastDelayed { name: record.name.clone(), due });
-            }
-        }
-        Ok(())
+    fn unblock_all(&mut self, refusal: Refusal) {
+        self.refusals.clear(refusal);
+        self.reader.rewind();
     }
 
-    /// The result is empty if all messages are due.
-    fn remaining_delays(&self, batch: &[Waiting]) -> Vec<Millis> {
-        let now = Instant::now();
-        let remaining = |waiting: &Waiting| {
-            let last = waiting.delay.and_then(|delay| self.last_delayed.get(&(waiting.record.shard, delay.length)));
-            // A message whose key was blocked may be older than the last one.
-            let last = last.filter(|last| last.name < waiting.record.name && now < last.due + RELEASE_TIME);
-            let after_last = last.map_or(0, |last| last.due.saturating_duration_since(now).as_millis() as Millis + 1);
-            self.outbox.remaining(waiting).max(after_last)
+    /// Continues after a read that has found no batch.
+    fn end_or_wait(&mut self, context: &Context<'_>) -> Step {
+        if self.reader.has_unread() {
+            return self.start_round(context);
+        }
+        if let Some(id) = self.hold.take_released() {
+            return (State::Releasing, self.ask(Command::Release(id)));
+        }
+        let Some(until) = self.refusals.next_retry().into_iter().chain(self.reader.omits_early_until()).min() else {
+            return (State::New, Output::End);
         };
-        let delays: Vec<_> = batch.iter().map(remaining).collect();
-        if delays.iter().all(|delay| *delay == 0) { Vec::new() } else { delays }
+        let delay = until.saturating_duration_since(context.situation.now.instant);
+        tracing::debug!(target: TARGET, section = %context.section, ?delay, "outbox has only messages that it holds back");
+        (State::Blocked, Output::Wait(until))
     }
 
-    fn replace_hold(&mut self) -> HoldId {
-        self.unremoved.clear();
-        std::mem::replace(&mut self.hold, HoldId(MessageId::random()))
-    }
-
-    fn on_failure(&mut self, error: QueueError) {
-        // One message suffices to find out whether the obstacle remains.
-        self.batch.size = 1;
-        match error {
-            QueueError::Displaced => return self.outbox.fenced.notify_one(),
-            QueueError::Call(CallError::Timeout(_)) => self.timeout = MAX_TIMEOUT.min(self.timeout.saturating_mul(2)),
-            _ => {}
+    fn pause(&mut self, error: QueueError, context: &Context<'_>) -> Step {
+        let delay = self.pace.on_failure(&error);
+        tracing::debug!(target: TARGET, section = %context.section, ?delay, error = explain(&error), "outbox pauses after a failure");
+        // The next owner of the shard continues.
+        if error != QueueError::Displaced {
+            self.failure = Some(error);
         }
-        self.warn_once(&error);
-        self.with_lane(|lane| lane.error = Some(error));
-        self.outbox.lanes.send_modify(|_| ());
-    }
-
-    fn warn_once(&self, error: &QueueError) {
-        let queue = self.section.queue();
-        let is_known =
-            self.outbox.lanes.borrow().iter().any(|(section, lane)| section.queue() == queue && lane.error().is_some());
-        if !is_known && *error != QueueError::shutdown() {
-            tracing::warn!(target: TARGET, kind = self.outbox.kind, queue, error = explain(error), "outbox cannot forward messages");
-        }
-    }
-
-    async fn wait_while_blocked(&self) {
-        let has_unread = self.with_lane(|lane| {
-            lane.is_blocked = lane.unread.is_none();
-            lane.is_blocked.then(|| lane.has_unread.clone())
-        });
-        let Some(has_unread) = has_unread else { return };
-        self.outbox.lanes.send_modify(|_| ());
-        let retries = self.retries.iter().filter_map(|retry| retry.due);
-        let due = retries.chain(self.reader.only_due_until).min().expect("each obstacle has a retry");
-        let _ = timeout_at(due, has_unread.notified()).await;
-    }
-
-    /// Removes the lane, unless it has new or blocked records.
-    async fn try_end(&mut self) -> bool {
-        if self.with_lane(|lane| lane.unread.is_some()) {
-            return false;
-        }
-        if let Some(hold) = self.released.take() {
-            // Otherwise the hold expires.
-            let _ = self.outbox.requests.ask(&self.section, Command::Release(hold), self.timeout).await;
-        }
-        let mut has_ended = false;
-        self.outbox.change(|lanes| {
-            let lane = &lanes[&self.section];
-            has_ended = lane.unread.is_none() && lane.obstacles.is_empty() && self.reader.only_due_until.is_none();
-            if has_ended {
-                lanes.remove(&self.section);
-            }
-        });
-        has_ended
+        (State::Pausing, Output::Pause(delay))
     }
 }

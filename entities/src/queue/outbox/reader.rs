@@ -1,187 +1,255 @@
-//! The choice of the next records of a lane.
+//! The choice of the next records for a section.
 //!
-//! Saves commit out of order, so each read starts at the first record. A cursor only passes the records of blocked keys, and
-//! returns for each record that is added before it.
+//! Saves commit out of order, so each read starts at the first record. A cursor only passes the records of keys that are held
+//! back, and returns for each record that is added before it. Plain and delayed messages have different prefixes, so a
+//! read merges several scans.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
+use std::time::Instant;
 
-use tokio::time::Instant;
-
-use super::timeline::end_of_series;
-use super::waiting::Waiting;
-use super::{Outbox, order};
+use super::Context;
+use super::pace::Limits;
+use super::records::{Stored, Waiting, after, end_of_series, is_delayed, order};
+use super::refusals::Refusals;
 use crate::error::StoreError;
-use crate::queue::item::{PAGE_LEN, PAGE_SIZE};
-use crate::queue::name::SectionKey;
 use crate::queue::outgoing::{DELAYED_PREFIX, PREFIX};
 use crate::shards::Epochs;
 use crate::store::{Record, RecordScan};
 
+#[derive(Default)]
 pub(super) struct Reader {
-    outbox: Arc<Outbox>,
-    section: SectionKey,
-    /// All records with a lower [`order`] are blocked.
+    shards: Vec<u16>,
+    /// All records with a lower [`order`] are held back.
     cursor: String,
+    /// The lowest [`order`] of the records that were added or freed since the start of the last page.
+    unread: Option<String>,
+    has_delayed: bool,
     /// Shards that wait until the others have had a turn. Names start with the epoch, so some shards would always be first.
     served: BTreeSet<u16>,
-    /// The same before the last batch.
+    /// The same before the last read.
     served_before: BTreeSet<u16>,
     /// Present while only due messages are read, because the queue has no space for delayed ones.
-    pub(super) only_due_until: Option<Instant>,
+    omits_early_until: Option<Instant>,
 }
 
-/// A number of records, and a size in bytes at which no more are added.
-#[derive(Clone, Copy)]
-pub(super) struct Limits {
-    pub(super) len: usize,
-    pub(super) size: usize,
+/// A read that waits for a scan.
+pub(super) struct Read {
+    batch: Limits,
+    /// They exceed those of the batch while the read passes records that are held back.
+    page: Limits,
+    stage: Stage,
+}
+
+/// The scans for one page, in their order.
+enum Stage {
+    /// It is first, so that the next one has each plain message that was sent before one of its messages.
+    Delayed,
+    Plain {
+        delayed: Vec<Stored>,
+    },
+    /// Finds out whether more plain messages follow. Without it, a steady flow of them would keep the delayed ones here
+    /// until they are due.
+    BeyondPlain {
+        delayed: Vec<Stored>,
+        plain: Vec<Stored>,
+    },
 }
 
 pub(super) enum Next {
+    Scan(Read, RecordScan),
     Batch(Vec<Waiting>),
     Damaged(Record, StoreError),
-    /// The lane has only the records of blocked keys.
+    /// All records are held back.
     Nothing,
 }
 
 impl Reader {
-    pub(super) fn new(outbox: Arc<Outbox>, section: SectionKey) -> Self {
-        Self {
-            outbox,
-            section,
-            cursor: String::new(),
-            served: BTreeSet::new(),
-            served_before: BTreeSet::new(),
-            only_due_until: None,
+    pub(super) fn set_shards(&mut self, epochs: &Epochs) {
+        self.shards = epochs.keys().copied().collect();
+    }
+
+    pub(super) fn has_unread(&self) -> bool {
+        self.unread.is_some()
+    }
+
+    pub(super) fn has_delayed(&self) -> bool {
+        self.has_delayed
+    }
+
+    pub(super) fn on_added(&mut self, record: &Record) {
+        self.has_delayed |= is_delayed(record);
+        if self.unread.as_deref().is_none_or(|unread| order(record) < unread) {
+            self.unread = Some(order(record).to_owned());
         }
     }
 
-    pub(super) async fn next(&mut self, epochs: &Epochs, limits: Limits) -> Result<Next, StoreError> {
-        self.served_before.clone_from(&self.served);
-        let mut page_limits = limits;
-        loop {
-            let (unread, has_obstacles) =
-                self.outbox.with_lane(&self.section, |lane| (lane.unread.take(), !lane.obstacles.is_empty()));
-            if let Some(unread) = unread.filter(|unread| *unread < self.cursor) {
-                self.cursor = unread;
-            }
-            // The cursor applies to all shards.
-            if has_obstacles {
-                self.served.clear();
-            }
-            let records = self.read_in_turn(epochs, page_limits).await?;
-            match self.select(&records, limits) {
-                Next::Nothing if !records.is_empty() => page_limits = Limits { len: PAGE_LEN, size: self.max_size() },
-                next => return Ok(next),
-            }
+    /// Lets the next page start at the first record.
+    pub(super) fn rewind(&mut self) {
+        self.unread = Some(String::new());
+    }
+
+    pub(super) fn omits_early_until(&self) -> Option<Instant> {
+        self.omits_early_until
+    }
+
+    pub(super) fn omit_early_until(&mut self, until: Instant) {
+        self.omits_early_until = Some(until);
+    }
+
+    /// Returns true when the time without early messages has ended.
+    pub(super) fn include_early_if_due(&mut self, now: Instant) -> bool {
+        let is_due = self.omits_early_until.take_if(|until| *until <= now).is_some();
+        if is_due {
+            self.rewind();
         }
+        is_due
+    }
+
+    pub(super) fn start(&mut self, limits: Limits, refusals: &Refusals, context: &Context<'_>) -> (Read, RecordScan) {
+        self.served_before.clone_from(&self.served);
+        self.start_page(limits, limits, refusals, context)
     }
 
     /// Reads a batch in place of the last one, from the shards whose turn that was.
-    pub(super) async fn again(&mut self, epochs: &Epochs, limits: Limits) -> Result<Next, StoreError> {
+    pub(super) fn start_again(
+        &mut self,
+        limits: Limits,
+        refusals: &Refusals,
+        context: &Context<'_>,
+    ) -> (Read, RecordScan) {
         self.served.clone_from(&self.served_before);
-        self.next(epochs, limits).await
+        self.start_page(limits, limits, refusals, context)
     }
 
-    pub(super) fn max_size(&self) -> usize {
-        let max_message_size = self.outbox.max_message_size.min(self.outbox.store.max_write_size());
-        PAGE_SIZE.min(max_message_size.div_ceil(4))
-    }
-
-    fn select(&mut self, records: &[Record], limits: Limits) -> Next {
-        let mut decoded = Vec::new();
-        let mut damaged = None;
-        for record in records {
-            match Waiting::decode(record) {
-                Ok(waiting) => decoded.push(waiting),
-                Err(error) => {
-                    damaged = Some(Next::Damaged(record.clone(), error));
-                    break;
-                }
-            }
+    fn start_page(
+        &mut self,
+        batch: Limits,
+        page: Limits,
+        refusals: &Refusals,
+        context: &Context<'_>,
+    ) -> (Read, RecordScan) {
+        if let Some(unread) = self.unread.take().filter(|unread| *unread < self.cursor) {
+            self.cursor = unread;
         }
-        // Under one lock, because a key that is unblocked in between would lose its order.
-        let lanes = self.outbox.lanes.borrow();
-        let lane = &lanes[&self.section];
-        if lane.unread.as_ref().is_some_and(|unread| *unread < self.cursor) {
+        // The cursor applies to all shards.
+        if !refusals.is_empty() {
+            self.served.clear();
+        }
+        self.first_scan(batch, page, context)
+    }
+
+    fn first_scan(&self, batch: Limits, page: Limits, context: &Context<'_>) -> (Read, RecordScan) {
+        let (stage, prefix) = if self.has_delayed {
+            (Stage::Delayed, DELAYED_PREFIX)
+        } else {
+            (Stage::Plain { delayed: Vec::new() }, PREFIX)
+        };
+        (Read { batch, page, stage }, self.scan(prefix, &self.cursor, page, context))
+    }
+
+    fn scan(&self, prefix: &str, start: &str, limits: Limits, context: &Context<'_>) -> RecordScan {
+        let shards = self.shards.iter().copied().filter(|shard| !self.served.contains(shard)).collect();
+        let mut scan = RecordScan::new(shards, &format!("{prefix}{} ", context.section));
+        scan.start.push_str(start);
+        RecordScan { size: limits.size as u32, limit: limits.len as u16, ..scan }
+    }
+
+    pub(super) fn on_page(
+        &mut self,
+        read: Read,
+        found: Vec<Stored>,
+        refusals: &Refusals,
+        context: &Context<'_>,
+    ) -> Next {
+        let Read { batch, page, stage } = read;
+        let records = match stage {
+            Stage::Delayed => {
+                let (stage, scan) = self.after_delayed(found, page, context);
+                return Next::Scan(Read { batch, page, stage }, scan);
+            }
+            Stage::Plain { delayed } => match (end_of(&found), end_of(&delayed)) {
+                (_, None) => found,
+                (Some(end_of_plain), Some(end)) if end_of_plain < end => {
+                    let scan = self.scan(PREFIX, &end_of_plain, Limits { len: 1, ..page }, context);
+                    return Next::Scan(Read { batch, page, stage: Stage::BeyondPlain { delayed, plain: found } }, scan);
+                }
+                (_, end) => merge(found, delayed, end),
+            },
+            Stage::BeyondPlain { delayed, plain } => {
+                let end = end_of(if found.is_empty() { &delayed } else { &plain });
+                merge(plain, delayed, end)
+            }
+        };
+        let is_empty = records.is_empty();
+        let has_omitted_shards = self.take_turns(&records, page);
+        let (read, scan) = match self.select(records, batch, refusals) {
+            Next::Nothing if !is_empty => {
+                self.start_page(batch, Limits::largest(context.situation.max_request_size), refusals, context)
+            }
+            Next::Nothing if has_omitted_shards => self.first_scan(batch, page, context),
+            next => return next,
+        };
+        Next::Scan(read, scan)
+    }
+
+    fn after_delayed(&self, mut delayed: Vec<Stored>, page: Limits, context: &Context<'_>) -> (Stage, RecordScan) {
+        let is_early = |stored: &Stored| match stored {
+            Stored::Message(waiting) => context.clocks.is_early(waiting, context.situation.now),
+            Stored::Damaged(..) => false,
+        };
+        match self.omits_early_until.and_then(|_| delayed.iter().position(is_early)) {
+            Some(0) => {
+                return (Stage::Delayed, self.scan(DELAYED_PREFIX, &end_of_series(delayed[0].record()), page, context));
+            }
+            Some(first_early) => delayed.truncate(first_early),
+            None => {}
+        }
+        (Stage::Plain { delayed }, self.scan(PREFIX, &self.cursor, page, context))
+    }
+
+    /// Lets the shards of a full page wait for the others. Returns whether the page has omitted shards that may now follow.
+    fn take_turns(&mut self, records: &[Stored], page: Limits) -> bool {
+        let size: usize = records.iter().map(|stored| stored.record().value.len()).sum();
+        if records.len() >= page.len || size >= page.size {
+            self.served.extend(records.iter().map(|stored| stored.record().shard));
+            return false;
+        }
+        !std::mem::take(&mut self.served).is_empty()
+    }
+
+    fn select(&mut self, records: Vec<Stored>, limits: Limits, refusals: &Refusals) -> Next {
+        // A key that was freed during the scan has earlier records.
+        if self.unread.as_ref().is_some_and(|unread| *unread < self.cursor) {
             return Next::Nothing;
         }
         let mut batch = Vec::new();
         let mut size = 0;
-        for waiting in decoded {
-            if batch.len() >= limits.len || size >= limits.size {
-                break;
-            }
-            if !lane.obstacles.blocks(&waiting.item.key) {
-                size += waiting.record.value.len();
-                batch.push(waiting);
-            } else if batch.is_empty() {
-                self.cursor = after(&waiting.record);
-            }
-        }
-        if batch.is_empty() { damaged.unwrap_or(Next::Nothing) } else { Next::Batch(batch) }
-    }
-
-    async fn read_in_turn(&mut self, epochs: &Epochs, limits: Limits) -> Result<Vec<Record>, StoreError> {
-        loop {
-            let shards: Vec<_> = epochs.keys().copied().filter(|shard| !self.served.contains(shard)).collect();
-            let records = self.read_both_sorts(&shards, limits).await?;
-            if records.len() >= limits.len
-                || records.iter().map(|record| record.value.len()).sum::<usize>() >= limits.size
-            {
-                self.served.extend(records.iter().map(|record| record.shard));
-                return Ok(records);
-            }
-            let has_skipped_shards = !std::mem::take(&mut self.served).is_empty();
-            if !records.is_empty() || !has_skipped_shards {
-                return Ok(records);
+        for stored in records {
+            match stored {
+                _ if batch.len() >= limits.len || size >= limits.size => break,
+                Stored::Damaged(record, error) if batch.is_empty() => return Next::Damaged(record, error),
+                Stored::Damaged(..) => break,
+                Stored::Message(waiting) if !refusals.holds_back(&waiting.item.key) => {
+                    size += waiting.record.value.len();
+                    batch.push(waiting);
+                }
+                Stored::Message(waiting) if batch.is_empty() => self.cursor = after(&waiting.record),
+                Stored::Message(_) => {}
             }
         }
-    }
-
-    async fn read_both_sorts(&self, shards: &[u16], limits: Limits) -> Result<Vec<Record>, StoreError> {
-        // These are first, so that the second read has each plain message that was sent before one of them.
-        let has_delayed = self.outbox.lanes.borrow()[&self.section].has_delayed;
-        let delayed = if has_delayed { self.read_delayed(shards, limits).await? } else { Vec::new() };
-        let mut records = self.read(PREFIX, &self.cursor, shards, limits).await?;
-        // Each page may have ended before further records.
-        let Some(mut end) = delayed.last().map(after) else { return Ok(records) };
-        if let Some(end_of_plain) = records.last().map(after).filter(|end_of_plain| *end_of_plain < end) {
-            // Without this read, a steady flow of plain messages would keep the delayed ones here until they are due.
-            let further = self.read(PREFIX, &end_of_plain, shards, Limits { len: 1, ..limits }).await?;
-            if !further.is_empty() {
-                end = end_of_plain;
-            }
-        }
-        records.extend(delayed);
-        records.retain(|record| order(&record.name) < end.as_str());
-        records.sort_by(|one, other| order(&one.name).cmp(order(&other.name)));
-        Ok(records)
-    }
-
-    async fn read_delayed(&self, shards: &[u16], limits: Limits) -> Result<Vec<Record>, StoreError> {
-        let is_early = |record: &Record| Waiting::decode(record).is_ok_and(|it| self.outbox.remaining(&it) > 0);
-        let mut start = self.cursor.clone();
-        loop {
-            let mut records = self.read(DELAYED_PREFIX, &start, shards, limits).await?;
-            let first_early = self.only_due_until.and_then(|_| records.iter().position(is_early));
-            if first_early != Some(0) {
-                records.truncate(first_early.unwrap_or(usize::MAX));
-                return Ok(records);
-            }
-            start = end_of_series(&records[0]);
-        }
-    }
-
-    async fn read(&self, prefix: &str, start: &str, shards: &[u16], limits: Limits) -> Result<Vec<Record>, StoreError> {
-        let mut scan = RecordScan::new(shards.to_vec(), &format!("{prefix}{} ", self.section));
-        scan.start.push_str(start);
-        self.outbox.read(&RecordScan { size: limits.size as u32, limit: limits.len as u16, ..scan }).await
+        if batch.is_empty() { Next::Nothing } else { Next::Batch(batch) }
     }
 }
 
-/// Returns the lowest [`order`] above that of a record.
-fn after(record: &Record) -> String {
-    format!("{} ", order(&record.name))
+/// Returns the lowest [`order`] above those of a page.
+fn end_of(page: &[Stored]) -> Option<String> {
+    page.last().map(|stored| after(stored.record()))
+}
+
+/// Each page may have ended before further records, so only those below `end` are complete.
+fn merge(mut records: Vec<Stored>, delayed: Vec<Stored>, end: Option<String>) -> Vec<Stored> {
+    records.extend(delayed);
+    records.retain(|stored| Some(order(stored.record())) < end.as_deref());
+    records.sort_by(|one, other| order(one.record()).cmp(order(other.record())));
+    records
 }

@@ -1,0 +1,167 @@
+//! The times of the records of an outbox.
+//!
+//! The name of a record has the time at which its message is due, so a scan finds the messages in the order in which they would
+//! have run without an outage. That time is from the clock of its shard, which never jumps. The records that share a clock are a
+//! *series*, and all records of a series precede the next series.
+//!
+//! The next owner of a shard starts a new series, unless it finds delayed messages. It then continues their clock from the last
+//! [`Reading`], and adds the time that the system's clock has advanced since. Each delayed record has a reading. A step
+//! of the system's clock outdates them, so the owner then saves a record with a new one.
+
+use std::collections::BTreeMap;
+use std::time::Instant;
+
+use super::records::{self, READING_PREFIX, Waiting};
+use crate::queue::TARGET;
+use crate::queue::stored::{Delay, Millis, Reading, unseal};
+use crate::shards::Epochs;
+use crate::store::Record;
+
+/// The present time on the clocks of a process.
+#[derive(Clone, Copy)]
+pub(super) struct Now {
+    /// For the timers.
+    pub(super) instant: Instant,
+    /// It never jumps, and also runs while the machine is suspended.
+    pub(super) steady: Millis,
+    pub(super) system: Millis,
+}
+
+struct Clock {
+    /// Epoch of the owner that has started or continued the series.
+    epoch: u64,
+    series: u64,
+    /// Is added to the steady clock, with wrapping.
+    offset: Millis,
+}
+
+impl Clock {
+    fn time(&self, now: Now) -> Millis {
+        self.offset.wrapping_add(now.steady)
+    }
+}
+
+/// The clock of each shard. A lost shard keeps its entry, because its last saves may still need it.
+#[derive(Default)]
+pub(super) struct Clocks(BTreeMap<u16, Clock>);
+
+impl Clocks {
+    pub(super) fn has(&self, shard: u16, epoch: u64) -> bool {
+        self.0.get(&shard).is_some_and(|clock| clock.epoch == epoch)
+    }
+
+    /// Returns the shards that lack a clock for their epoch.
+    pub(super) fn missing(&self, epochs: &Epochs) -> Epochs {
+        let pairs = epochs.iter().map(|(shard, epoch)| (*shard, *epoch));
+        pairs.filter(|(shard, epoch)| !self.has(*shard, *epoch)).collect()
+    }
+
+    /// Gives clocks to the shards whose records were scanned. `owned` has the present epochs.
+    pub(super) fn start(&mut self, scanned: &Epochs, findings: &Findings, owned: &Epochs, now: Now) {
+        for (&shard, &epoch) in scanned {
+            // Another task may have been first, and its clock may be in use.
+            if self.has(shard, owned.get(&shard).copied().unwrap_or(epoch)) {
+                continue;
+            }
+            let continued = findings.shards.get(&shard).and_then(|found| found.continuation(now.system));
+            if let Some((series, time)) = continued {
+                tracing::debug!(target: TARGET, shard, series, time, "outbox continues the clock of delayed messages");
+            }
+            let (series, time) = continued.unwrap_or((epoch, now.steady));
+            self.0.insert(shard, Clock { epoch, series, offset: time.wrapping_sub(now.steady) });
+        }
+    }
+
+    pub(super) fn reading(&self, shard: u16, now: Now) -> Option<Reading> {
+        let clock = self.0.get(&shard)?;
+        Some(Reading { series: clock.series, time: clock.time(now), system: now.system })
+    }
+
+    /// Returns the time until a message is due. Only the system's clock knows that for the record of an earlier series.
+    pub(super) fn remaining(&self, waiting: &Waiting, now: Now) -> Millis {
+        let Some(Delay { start, length }) = waiting.delay else { return 0 };
+        match records::stamp(&waiting.record).zip(self.0.get(&waiting.record.shard)) {
+            Some((stamp, clock)) if stamp.series == clock.series => stamp.due.saturating_sub(clock.time(now)),
+            _ => length.saturating_sub(now.system.saturating_sub(start)),
+        }
+    }
+
+    pub(super) fn is_early(&self, waiting: &Waiting, now: Now) -> bool {
+        self.remaining(waiting, now) > 0
+    }
+}
+
+/// The times in the records that earlier owners of shards have left.
+#[derive(Default)]
+pub(super) struct Findings {
+    shards: BTreeMap<u16, Found>,
+    readings: Vec<(Record, Reading)>,
+}
+
+impl Findings {
+    pub(super) fn add(&mut self, records: &[Record]) {
+        for record in records {
+            let found = self.shards.entry(record.shard).or_default();
+            if !record.name.starts_with(READING_PREFIX) {
+                found.add_message(record);
+            } else if let Ok(reading) = unseal::<Reading>(&record.name, &record.value) {
+                found.add_reading(reading);
+                self.readings.push((record.clone(), reading));
+            }
+        }
+    }
+
+    pub(super) fn shards(&self) -> Vec<u16> {
+        self.shards.keys().copied().collect()
+    }
+
+    /// Returns the records of the readings from which no clock continues.
+    pub(super) fn obsolete(&self) -> impl Iterator<Item = &Record> {
+        let is_obsolete =
+            |(record, reading): &&(Record, Reading)| self.shards[&record.shard].needed_reading() != Some(*reading);
+        self.readings.iter().filter(is_obsolete).map(|(record, _)| record)
+    }
+}
+
+/// The findings in one shard.
+#[derive(Default)]
+struct Found {
+    /// The last series with a message, and the time of its last send.
+    last_send: Option<(u64, Option<Millis>)>,
+    /// The last series with a delayed message.
+    delayed_series: Option<u64>,
+    last_reading: Option<Reading>,
+}
+
+impl Found {
+    fn add_message(&mut self, record: &Record) {
+        let Some(series) = records::series(record) else { return };
+        let delay = records::delay(record);
+        let length = delay.map_or(0, |delay| delay.length);
+        let sent = records::stamp(record).map(|stamp| stamp.due.saturating_sub(length));
+        self.last_send = self.last_send.max(Some((series, sent)));
+        if let Some((time, delay)) = sent.zip(delay) {
+            self.delayed_series = self.delayed_series.max(Some(series));
+            self.add_reading(Reading { series, time, system: delay.start });
+        }
+    }
+
+    fn add_reading(&mut self, reading: Reading) {
+        self.last_reading = self.last_reading.max(Some(reading));
+    }
+
+    /// Returns the reading from which the series continues, if it does.
+    fn needed_reading(&self) -> Option<Reading> {
+        let (series, _) = self.last_send?;
+        self.last_reading.filter(|reading| reading.series == series && self.delayed_series == Some(series))
+    }
+
+    /// Returns the series and its present time.
+    fn continuation(&self, system: Millis) -> Option<(u64, Millis)> {
+        let reading = self.needed_reading()?;
+        let (series, sent) = self.last_send?;
+        let by_system = reading.time.saturating_add(system.saturating_sub(reading.system));
+        // The sequences of two owners have no order, so the time must rise.
+        Some((series, by_system.max(sent?.saturating_add(1))))
+    }
+}

@@ -1,0 +1,451 @@
+//! The promises of an outbox against a model: two hosts, their store, and the sections of one queue.
+
+use std::time::Instant;
+
+use distribute::error::CallError;
+use fastrand::Rng;
+
+use super::clocks::Findings;
+use super::records::{Stored, TIMED_PREFIX, removal};
+use super::*;
+use crate::Key;
+use crate::error::StoreError;
+use crate::queue::Queue;
+use crate::queue::item::Item;
+use crate::queue::outgoing::PREFIX;
+use crate::queue::protocol::{Command, Source};
+use crate::queue::stored::{HoldId, Millis};
+use crate::store::{RecordRemoval, RecordScan};
+
+const SHARDS: u16 = 3;
+const SENDERS: u16 = 2 * SHARDS;
+const HOUR: Millis = 3_600_000;
+
+/// A message that the store has taken.
+struct Sent {
+    sender: u16,
+    key: Key,
+    id: MessageId,
+    name: String,
+    delay: Millis,
+    due: Millis,
+}
+
+/// The first arrival of a message at its section.
+#[derive(Clone, Copy, Debug)]
+struct Arrival {
+    number: usize,
+    time: Millis,
+    start: Millis,
+    /// The task of the forwarder, if it has received the response.
+    confirmed_to: Option<u64>,
+}
+
+/// A save that has not committed yet.
+struct Save {
+    host: usize,
+    epoch: u64,
+    records: Vec<Record>,
+    message: Sent,
+}
+
+struct Host {
+    machine: Machine,
+    epochs: Epochs,
+    /// The shards whose records it has found.
+    scanned: Epochs,
+    started: Millis,
+    tasks: BTreeMap<SectionKey, (u64, Progress)>,
+}
+
+/// An output takes effect in one step, and its response arrives in a later one.
+enum Progress {
+    Requested(Output),
+    Performed(Input),
+}
+
+struct Model {
+    random: Rng,
+    origin: Instant,
+    time: Millis,
+    /// The part of the time that requests can have taken.
+    request_time: Millis,
+    system_offset: Millis,
+    hosts: Vec<Host>,
+    /// Numbers the outboxes, the tasks and the saves.
+    last_number: u64,
+
+    epochs: Epochs,
+    store: BTreeMap<String, Record>,
+    saves: BTreeMap<u16, Save>,
+    sent: Vec<Sent>,
+
+    arrivals: BTreeMap<MessageId, Arrival>,
+    holds: Vec<(HoldId, MessageId)>,
+    /// One of this many operations fails.
+    fault_interval: u32,
+    is_down: bool,
+    full_key: Option<Key>,
+    lacks_space_for_delays: bool,
+}
+
+fn unavailable() -> StoreError {
+    StoreError::Unavailable("fault".to_owned())
+}
+
+/// Returns two keys of one section, and one of another.
+fn keys() -> [Key; 3] {
+    let all = || (0..).map(|number| Key::format(&number));
+    let is_in_first = |key: &Key| SectionKey::of("q", key) == SectionKey::of("q", &"first".into());
+    ["first".into(), all().find(is_in_first).unwrap(), all().find(|key| !is_in_first(key)).unwrap()]
+}
+
+impl Model {
+    fn new(seed: u64) -> Self {
+        let mut model = Self {
+            random: Rng::with_seed(seed),
+            origin: Instant::now(),
+            time: 0,
+            request_time: 0,
+            system_offset: 1000 * HOUR,
+            hosts: Vec::new(),
+            last_number: 0,
+            epochs: Epochs::new(),
+            store: BTreeMap::new(),
+            saves: BTreeMap::new(),
+            sent: Vec::new(),
+            arrivals: BTreeMap::new(),
+            holds: Vec::new(),
+            fault_interval: 8,
+            is_down: false,
+            full_key: None,
+            lacks_space_for_delays: false,
+        };
+        model.hosts = vec![model.new_host(), model.new_host()];
+        (0..SHARDS).for_each(|shard| model.move_shard(shard));
+        model
+    }
+
+    fn number(&mut self) -> u64 {
+        self.last_number += 1;
+        self.last_number
+    }
+
+    fn id(&mut self) -> MessageId {
+        MessageId::chosen("q", &"".into(), &self.number())
+    }
+
+    fn new_host(&mut self) -> Host {
+        let params = Params {
+            kind: "kind",
+            is_of_guest: false,
+            timeout: Duration::ZERO,
+            id: self.id(),
+            seed: self.random.u64(..),
+        };
+        Host {
+            machine: Machine::new(params),
+            epochs: Epochs::new(),
+            scanned: Epochs::new(),
+            started: self.time,
+            tasks: BTreeMap::new(),
+        }
+    }
+
+    fn now(&self, host: usize) -> Now {
+        let instant = self.origin + Duration::from_millis(self.time);
+        Now { instant, steady: self.time - self.hosts[host].started, system: self.time + self.system_offset }
+    }
+
+    fn fails(&mut self) -> bool {
+        self.random.u32(..self.fault_interval) == 0
+    }
+
+    fn scan(&self, scan: &RecordScan) -> Vec<Record> {
+        let records = self.store.range(scan.start.clone()..scan.end.clone()).map(|(_, record)| record);
+        let records = records.filter(|record| scan.shards.contains(&record.shard));
+        let mut size = 0;
+        let fits = |record: &&Record| {
+            let has_room = size < scan.size as usize;
+            size += record.value.len();
+            has_room
+        };
+        records.take(scan.limit.into()).take_while(fits).cloned().collect()
+    }
+
+    fn scan_all(&self, shards: Vec<u16>, prefix: &str) -> Vec<Record> {
+        self.scan(&RecordScan { limit: u16::MAX, ..RecordScan::new(shards, prefix) })
+    }
+
+    fn remove(&mut self, removals: &[RecordRemoval]) -> Result<(), QueueError> {
+        let mut result = Ok(());
+        for RecordRemoval { shard, epoch, name } in removals {
+            if self.epochs[shard] == *epoch {
+                self.store.remove(name);
+            } else {
+                result = Err(QueueError::Displaced);
+            }
+        }
+        result
+    }
+
+    fn move_shard(&mut self, shard: u16) {
+        let epoch = self.epochs.entry(shard).or_default();
+        *epoch += 1;
+        for host in &mut self.hosts {
+            host.epochs.remove(&shard);
+            host.scanned.remove(&shard);
+            host.machine.keep_shards(&host.scanned);
+        }
+        self.hosts[self.random.usize(..2)].epochs.insert(shard, *epoch);
+    }
+
+    fn restart(&mut self, host: usize) {
+        let new = self.new_host();
+        let old = std::mem::replace(&mut self.hosts[host], new);
+        old.epochs.into_keys().for_each(|shard| self.move_shard(shard));
+    }
+
+    fn interrupt(&mut self, host: usize) {
+        let Host { machine, tasks, .. } = &mut self.hosts[host];
+        std::mem::take(tasks).keys().for_each(|section| machine.on_interrupted(section));
+    }
+
+    fn resume(&mut self, host: usize, epochs: &Epochs) {
+        let gained = self.hosts[host].machine.clocks.missing(epochs);
+        let timed = self.scan_all(gained.keys().copied().collect(), TIMED_PREFIX);
+        let mut findings = Findings::default();
+        findings.add(&timed);
+        findings.add(&self.scan_all(findings.shards(), PREFIX));
+        let now = self.now(host);
+        let Host { machine, epochs: owned, .. } = &mut self.hosts[host];
+        machine.on_found(&timed);
+        machine.clocks.start(&gained, &findings, owned, now);
+        let _ = self.remove(&Vec::from_iter(findings.obsolete().map(|record| removal(record, epochs))));
+    }
+
+    fn scan_gained_shards(&mut self, host: usize) {
+        let Host { epochs, scanned, .. } = &self.hosts[host];
+        let gained = epochs.keys().copied().filter(|shard| !scanned.contains_key(shard)).collect();
+        let epochs = epochs.clone();
+        self.resume(host, &epochs);
+        let records = self.scan_all(gained, PREFIX.trim_end());
+        self.hosts[host].machine.on_added(&records);
+        self.hosts[host].scanned = epochs;
+    }
+
+    /// The promise covers only a step that the owners have saved.
+    fn step_clock(&mut self) {
+        Vec::from_iter(self.saves.keys().copied()).into_iter().for_each(|sender| self.end_save(sender));
+        (0..2).for_each(|host| self.scan_gained_shards(host));
+        self.system_offset = self.random.u64(998 * HOUR..1002 * HOUR);
+        for host in 0..2 {
+            let writes = self.hosts[host].machine.readings(&self.hosts[host].epochs, self.now(host));
+            let records = writes.into_iter().flat_map(|write| write.records);
+            self.store.extend(records.map(|record| (record.name.clone(), record)));
+        }
+    }
+
+    fn start_save(&mut self, sender: u16) {
+        let shard = sender % SHARDS;
+        let host = usize::from(self.hosts[1].epochs.contains_key(&shard));
+        let epoch = self.epochs[&shard];
+        self.resume(host, &[(shard, epoch)].into());
+
+        let key = self.random.choice(keys()).unwrap();
+        let (section, mut item) = Item::encode(&Queue::new("q"), &key, &0_u8, None).unwrap();
+        let id = self.id();
+        item.id = id;
+        let delay = self.random.choice([0, 0, 50, 30_000, 100_000]).unwrap();
+        let reading = self.hosts[host].machine.clocks.reading(shard, self.now(host)).unwrap();
+        let records =
+            Outgoing::one(section, item, Duration::from_millis(delay)).into_records(shard, reading, self.number());
+        let message = Sent { sender, key, id, name: records[0].name.clone(), delay, due: self.time + delay };
+        self.saves.insert(sender, Save { host, epoch, records, message });
+    }
+
+    /// The outbox also gets the records of a save that may have failed.
+    fn end_save(&mut self, sender: u16) {
+        let Save { host, epoch, records, message } = self.saves.remove(&sender).unwrap();
+        if self.epochs[&(sender % SHARDS)] != epoch {
+            return;
+        }
+        if !self.fails() {
+            self.store.extend(records.iter().map(|record| (record.name.clone(), record.clone())));
+            self.sent.push(message);
+        }
+        self.hosts[host].machine.on_added(&records);
+    }
+
+    fn run_task(&mut self, host: usize) {
+        for section in self.hosts[host].machine.start_forwarders() {
+            let task = (self.number(), Progress::Performed(Input::Woken));
+            assert!(self.hosts[host].tasks.insert(section, task).is_none());
+        }
+        let Some(section) = self.random.choice(self.hosts[host].tasks.keys()).cloned() else { return };
+        let (task, progress) = self.hosts[host].tasks.remove(&section).unwrap();
+        let now = self.now(host);
+        let Host { machine, epochs, .. } = &mut self.hosts[host];
+        let progress = match progress {
+            Progress::Performed(input) => {
+                let max_request_size = self.random.choice([1, 2000, usize::MAX]).unwrap();
+                match machine.handle(&section, input, Situation { now, epochs, max_request_size }) {
+                    Output::End => return,
+                    Output::Pause(_) => Progress::Performed(Input::Woken),
+                    output => Progress::Requested(output),
+                }
+            }
+            Progress::Requested(Output::Wait(until)) if now.instant < until && machine.is_blocked(&section) => progress,
+            Progress::Requested(output) => Progress::Performed(self.perform(host, task, output)),
+        };
+        self.hosts[host].tasks.insert(section, (task, progress));
+    }
+
+    fn perform(&mut self, host: usize, task: u64, output: Output) -> Input {
+        let is_lost = self.fails();
+        let result = match output {
+            Output::Wait(_) | Output::Pause(_) | Output::End => return Input::Woken,
+            Output::Scan(_) if is_lost => return Input::Scanned(Err(unavailable())),
+            Output::Scan(scan) => {
+                return Input::Scanned(Ok(self.scan(&scan).into_iter().map(Stored::decode).collect()));
+            }
+            _ if self.fails() => Err(unavailable().into()),
+            Output::Resume(epochs) => {
+                self.resume(host, &epochs);
+                Ok(())
+            }
+            Output::Remove(removals) => self.remove(&removals),
+            Output::Ask { .. } if self.is_down => Err(CallError::Overloaded.into()),
+            Output::Ask { command, .. } => self.on_request(command, (!is_lost).then_some(task)),
+        };
+        Input::Done(if is_lost { Err(CallError::Timeout(Duration::ZERO).into()) } else { result })
+    }
+
+    fn on_request(&mut self, command: Command, confirmed_to: Option<u64>) -> Result<(), QueueError> {
+        let (items, source, delays) = match command {
+            Command::Append { items, source } => (items.0, source, Vec::new()),
+            Command::AppendWith { items, source, options } => (items.0, source, options.delays),
+            Command::Release(hold) => {
+                self.release(hold);
+                return Ok(());
+            }
+            other => panic!("{other:?}"),
+        };
+        let Source::Outbox { hold, released } = source else { panic!("{source:?}") };
+        released.into_iter().for_each(|hold| self.release(hold));
+        if items.iter().any(|item| Some(&item.key) == self.full_key.as_ref()) {
+            return Err(QueueError::Full { queue: "q".to_owned(), slowest: None });
+        }
+        if self.lacks_space_for_delays && !delays.is_empty() {
+            return Err(QueueError::TooManyDelayed("q".to_owned()));
+        }
+        for (item, delay) in items.iter().zip(delays.into_iter().chain(std::iter::repeat(0))) {
+            let arrival =
+                Arrival { number: self.arrivals.len(), time: self.time, start: self.time + delay, confirmed_to };
+            self.arrivals.entry(item.id).or_insert(arrival);
+            self.holds.push((hold, item.id));
+        }
+        Ok(())
+    }
+
+    fn release(&mut self, hold: HoldId) {
+        for (_, id) in self.holds.extract_if(.., |(of, _)| *of == hold) {
+            let sent = self.sent.iter().find(|sent| sent.id == id).unwrap();
+            assert!(!self.store.contains_key(&sent.name), "the hold of a stored record is released");
+        }
+    }
+
+    /// Lets much time pass, but not within a request.
+    fn idle(&mut self, time: Millis) {
+        let mut tasks = self.hosts.iter().flat_map(|host| host.tasks.values());
+        if !tasks.any(|(_, progress)| {
+            matches!(progress, Progress::Requested(Output::Ask { .. }) | Progress::Performed(Input::Done(_)))
+        }) {
+            self.time += time;
+        }
+    }
+
+    fn step(&mut self) {
+        let passed = self.random.u64(1..4);
+        self.time += passed;
+        self.request_time += passed;
+        let host = self.random.usize(..2);
+        let sender = self.random.u16(..SENDERS);
+        match self.random.u16(..1000) {
+            0..2 => self.restart(host),
+            2..8 => self.move_shard(sender % SHARDS),
+            8..10 => self.interrupt(host),
+            10..13 => self.step_clock(),
+            13..18 => self.is_down = self.random.bool(),
+            18..23 => self.full_key = self.random.choice(keys()).filter(|_| self.random.bool()),
+            23..28 => self.lacks_space_for_delays = self.random.u8(..3) == 0,
+            28..50 => self.scan_gained_shards(host),
+            50..70 => self.idle(10_000),
+            70..170 if self.saves.contains_key(&sender) => self.end_save(sender),
+            70..170 => self.start_save(sender),
+            _ => self.run_task(host),
+        }
+    }
+
+    /// Ends all faults, and runs until the outboxes are empty.
+    fn finish(&mut self) {
+        self.fault_interval = u32::MAX;
+        self.is_down = false;
+        self.full_key = None;
+        self.lacks_space_for_delays = false;
+        (0..2).for_each(|host| self.scan_gained_shards(host));
+        for _ in 0..10_000 {
+            (0..2).for_each(|host| self.run_task(host));
+            self.idle(100);
+            if self.hosts.iter().all(|host| host.machine.is_empty()) {
+                return;
+            }
+        }
+        panic!("a forwarder does not end");
+    }
+
+    fn assert_promises(&self) {
+        assert!(self.store.values().all(|record| records::section(record).is_none()), "a record stays");
+        assert_eq!(self.arrivals.len(), self.sent.len(), "a message is lost");
+        for (at, earlier) in self.sent.iter().enumerate() {
+            let first = self.arrivals[&earlier.id];
+            assert!(first.start >= earlier.due, "{first:?} is before {}", earlier.due);
+            assert!(
+                first.start <= first.time.max(earlier.due) + self.request_time,
+                "{first:?} is after {}",
+                earlier.due
+            );
+            let follows = |later: &&Sent| {
+                (later.sender, &later.key) == (earlier.sender, &earlier.key) && later.due >= earlier.due
+            };
+            for later in self.sent[at + 1..].iter().filter(follows) {
+                let second = self.arrivals[&later.id];
+                assert!(first.number < second.number, "{} {second:?} passes {} {first:?}", later.name, earlier.name);
+                if earlier.delay == later.delay
+                    && first.confirmed_to.is_some()
+                    && first.confirmed_to == second.confirmed_to
+                {
+                    assert!(
+                        first.start <= second.start,
+                        "{} {second:?} runs before {} {first:?}",
+                        later.name,
+                        earlier.name
+                    );
+                }
+            }
+        }
+    }
+}
+
+#[test]
+fn promises_hold_under_failures_moves_restarts_and_steps_of_the_clock() {
+    for seed in kit::test_env::seeds(0..100) {
+        let run = || {
+            let mut model = Model::new(seed);
+            (0..2000).for_each(|_| model.step());
+            model.finish();
+            model.assert_promises();
+        };
+        assert!(std::panic::catch_unwind(run).is_ok(), "failed with SEED={seed}");
+    }
+}
