@@ -6,10 +6,10 @@ seeds=20
 
 filters=queues::random::
 disable "a repeated id is ignored" queue/section.rs '!self.ids.contains(item.id)' true
-disable "a key has one running message" queue/section/window/loading.rs 'self.entry(last).next = Some(position)' \
-    'self.entry(last).next = Some(position); self.place(position, now)'
+disable "a key has one running message" queue/section/window/reads.rs 'self.log_place(position, Place::Behind)' \
+    'self.place(position, now)'
 disable "a confirmation follows its save" queue/server/commands.rs appended.needs_save false
-disable "the next host resumes unfinished messages" queue/section/window.rs 'unread.insert(range.clone())' '()'
+disable "the next host resumes unfinished messages" queue/section/window/backlog.rs 'unread.insert(range.clone())' '()'
 disable "an unfinished message keeps its chunk" queue/section/space.rs 'self.pin_or_discard(Pinned { positions: chunk.positions(), size: chunk.items.size() as u64 })' \
     'self.state.obsolete.push(Series::Chunks.name(&self.key, chunk.positions().end - 1));
      self.pin_or_discard(Pinned { positions: chunk.positions(), size: chunk.items.size() as u64 })'
@@ -26,7 +26,7 @@ filters=refusal_after_an_unknown_effect
 disable "a refusal after an unknown effect is unknown" queue/requests.rs 'error.effect() != Effect::NotDone' false
 
 filters=restarts_and_crashes_of_hosts
-disable "the next host waits for the workers" queue/section/window/places.rs '!self.inherited.awaited.is_empty()' false
+disable "the next host waits for the workers" queue/section/window/holders.rs '!self.awaited.is_empty()' false
 filters=next_host_waits_for_the_grace
 disable "a long run has a stored mark" queue/section/window/holders.rs job.has_mark false
 filters=pause_of_the_store_repeats
@@ -34,6 +34,6 @@ disable "the grace does not run without a lease" queue/worker/section.rs 'self.j
 filters=host_that_is_cut_off_with_the_worker
 disable "a host that is cut off extends no grace" queue/server/absence.rs 'self.reach.side()' None
 filters=job_from_before_a_restore
-disable "a claim names the id of its message" queue/section/window/holders.rs 'entry.item.id == id' true
+disable "a claim names the id of its message" queue/section/window/jobs.rs 'entry.item.id == id' true
 filters=host_that_loses_the_network
 disable "only the majority takes jobs" queue/server/absence.rs HostCondition::CutOff HostCondition::Working

@@ -62,7 +62,12 @@ impl Section {
         let mut annex = stored_annex.as_ref().map(|(_, annex)| annex.clone()).unwrap_or_default();
         let runs = std::mem::take(&mut annex.runs);
         let end = state.log.positions.end;
-        let windows = state.consumers.iter().map(|(name, it)| (name.clone(), Window::resume(it, &runs, end))).collect();
+        let mut windows = BTreeMap::new();
+        for (name, progress) in &state.consumers {
+            let mut window = Window::new(&key, name, progress);
+            window.inherit(&runs, end);
+            windows.insert(name.clone(), window);
+        }
         let next_due = (state.saves > 0).then_some(0);
         Self { key, state, ids, annex, stored_annex, next_due, unsampled: Unsampled::default(), windows }
     }
@@ -112,7 +117,7 @@ impl Section {
         for (name, window) in &mut self.windows {
             window.handle_timeout(now);
             if cfg!(debug_assertions) {
-                window.assert_holders();
+                window.assert_invariants();
             }
             let mut dead = 0;
             while has_dead_letters
@@ -213,7 +218,7 @@ impl Section {
         }
         self.windows.retain(|name, _| checkpoints.contains_key(name));
         for (name, progress) in &state.consumers {
-            let window = self.windows.entry(name.clone()).or_insert_with(|| Window::new(progress));
+            let window = self.windows.entry(name.clone()).or_insert_with(|| Window::new(&self.key, name, progress));
             if let Some(checkpoint) = checkpoints.get(name) {
                 window.on_saved(*checkpoint, has_annex, now);
             }

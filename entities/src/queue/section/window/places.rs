@@ -1,255 +1,263 @@
-//! The place of each message: when it runs, runs again, or dies.
+//! The place of each message, and the order of the messages in each place.
 
-use std::hash::{DefaultHasher, Hash, Hasher};
+use std::collections::{BTreeMap, BTreeSet};
 
-use super::{CallId, Schedule, Window};
-use crate::queue::cause::RunError;
-use crate::queue::protocol::work::{CRASHES_OF_SUSPECT, Outcome};
-use crate::queue::stored::{MAX_DELAY, Millis, Note, Position, WorkerId};
+use super::CallId;
+use crate::queue::stored::{Millis, Position, WorkerId};
 
-/// Bounds of the delay after an attempt.
-const MIN_BACKOFF: Millis = 1000;
-pub(super) const MAX_BACKOFF: Millis = 300_000;
-
-/// Time after which a message that no worker can decode is dead.
-const MAX_UNDECODABLE_TIME: Millis = 24 * 3600 * 1000;
+/// Positions in the order of a time.
+type Schedule = BTreeSet<(Millis, Position)>;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Place {
-    /// It waits for its key.
+    /// It waits for its key. This is the place of each message that has no other one.
     Behind,
     /// It waits for the workers of the previous host.
     Inherited,
     /// Any worker may take it, since this time.
     Ready(Millis),
-    /// Some workers may take it, since this time.
-    Reserved(Millis),
-    /// It waits for this time.
+    Reserved(Reservation),
+    /// It waits for this time, and may be unloaded meanwhile.
     Delayed(Millis),
     /// It lacks a suitable worker, and dies at this time.
     Parked(Millis),
     /// It is about to be sent.
     Taken(CallId),
     Running(WorkerId),
-    /// It is acknowledged, discarded or dead, and waits for the save of that.
-    Finished,
+    /// It is done or discarded, and waits for the save of that.
+    Acknowledged,
+    /// It waits for the save of its dead letter.
+    Dying,
 }
 
-/// The reason why a run has no result.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
-pub(in crate::queue) enum Repetition {
-    #[error("the worker has stopped, or has dropped the job")]
-    Returned,
-    #[error("the process of the worker has ended")]
-    Ended,
-    #[error("the worker is unresponsive")]
-    Unresponsive,
-    #[error("the worker is too old to keep its jobs through a move or a lost lease")]
-    Suspended,
+/// One worker may take the message at first, and later all suitable ones.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Reservation {
+    pub(super) since: Millis,
+    pub(super) call: CallId,
+    pub(super) shared_at: Millis,
+    pub(super) is_suspect: bool,
 }
 
-impl Repetition {
-    fn may_be_crash(self) -> bool {
-        matches!(self, Self::Ended | Self::Unresponsive)
-    }
-}
-
-/// Any of the running messages may cause a crash, so that is an attempt only for a suspect that ran alone. Only such a suspect
-/// is marked. The others count their crash in advance.
-impl Note {
-    pub(super) fn is_suspect(&self) -> bool {
-        self.crashes >= CRASHES_OF_SUSPECT
-    }
-
-    /// Returns the delay after the next attempt.
-    pub(super) fn backoff(&self) -> Millis {
-        MIN_BACKOFF.saturating_mul(2u64.saturating_pow(self.attempts)).min(MAX_BACKOFF)
-    }
-
-    /// Returns the note of a suspect that runs beside other jobs.
-    pub(super) fn accompanied(self) -> Self {
-        Self { is_marked: false, crashes: self.crashes.saturating_add(1), ..self }
-    }
-
-    /// Returns the note from before a run that has shown nothing about its message.
-    pub(super) fn returned(self) -> Self {
-        let in_advance = u8::from(!self.is_marked && self.crashes > CRASHES_OF_SUSPECT);
-        Self { is_marked: false, crashes: self.crashes - in_advance, ..self }
-    }
-
-    pub(super) fn crashed(mut self, now: Millis) -> Self {
-        if !self.is_suspect() {
-            self.crashes += 1;
-        } else if self.is_marked {
-            self.retry_at = now + self.backoff();
-            self.attempts = self.attempts.saturating_add(1);
+impl Place {
+    pub(super) fn describe(self) -> &'static str {
+        match self {
+            Self::Behind => "waits for an earlier message or a cancelled job of its key",
+            Self::Inherited => "waits for the workers of the previous host",
+            Self::Ready(_) => "waits for any worker",
+            Self::Reserved(_) => "waits for one worker",
+            Self::Delayed(_) => "waits for its retry",
+            Self::Parked(_) => "lacks a suitable worker",
+            Self::Taken(_) => "is taken",
+            Self::Running(_) => "runs",
+            Self::Acknowledged => "is finished",
+            Self::Dying => "becomes a dead letter",
         }
-        Self { is_marked: false, ..self }
     }
 }
 
-impl Window {
-    /// Finds the place of a message that is the first of its key, and is in no other place.
-    pub(super) fn place(&mut self, position: Position, now: Millis) {
-        if self.grant_claim(position, now) {
-            return;
-        }
-        let place = if self.busy_keys.contains(&self.entries[&position].item.key) {
-            Place::Behind
-        } else if position < self.inherited.end && !self.inherited.awaited.is_empty() {
-            self.inherited.waiting.insert(position);
-            Place::Inherited
-        } else {
-            // It ran when the previous host was lost, and no worker has it.
-            if self.note(position).is_marked {
-                self.count_repetition(position, Repetition::Ended, now);
-            }
-            self.schedule(position, now)
+#[derive(Default)]
+pub(super) struct Places {
+    /// Without [`Place::Behind`]. The other fields list the messages of one place.
+    all: BTreeMap<Position, Place>,
+    inherited: BTreeSet<Position>,
+    ready: Schedule,
+    /// For each call, the ordinary messages and the suspects.
+    reserved: BTreeMap<(CallId, bool), Schedule>,
+    /// The times at which reservations are shared. It also has some that have ended.
+    reservations: Schedule,
+    delayed: Schedule,
+    parked: Schedule,
+    acknowledged: Vec<Position>,
+    dying: Vec<Position>,
+    changes: u64,
+}
+
+impl Places {
+    pub(super) fn changes(&self) -> u64 {
+        self.changes
+    }
+
+    pub(super) fn of(&self, position: Position) -> Place {
+        self.all.get(&position).copied().unwrap_or(Place::Behind)
+    }
+
+    pub(super) fn all(&self) -> impl Iterator<Item = (Position, Place)> {
+        self.all.iter().map(|(position, place)| (*position, *place))
+    }
+
+    /// Returns the former place. A message may leave [`Place::Dying`] only while no draft exists.
+    pub(super) fn set(&mut self, position: Position, place: Place) -> Place {
+        let former = match place {
+            Place::Behind => self.all.remove(&position),
+            _ => self.all.insert(position, place),
         };
-        self.entry(position).place = place;
+        let former = former.unwrap_or(Place::Behind);
+        self.unlist(position, former);
+        self.list(position, place);
+        former
     }
 
-    fn schedule(&mut self, position: Position, now: Millis) -> Place {
-        let note = self.note(position);
-        let entry = &self.entries[&position];
-        // A retry goes behind the messages that were ready before it was due.
-        let since = entry.first_since.max(note.retry_at);
-        let has_reason = note.is_suspect() || entry.error.is_some();
-        if has_reason && self.max_attempts.is_some_and(|max| note.attempts >= max) {
-            self.dying.push(position);
-            Place::Finished
-        } else if now < note.retry_at {
-            self.delayed.insert((note.retry_at, position));
-            Place::Delayed(note.retry_at)
-        } else if note.attempts == 0 && !note.is_suspect() && note.undecodable_since.is_none() {
-            self.ready.insert((since, position));
-            Place::Ready(since)
-        } else if self.reserve(since, position, now) {
-            Place::Reserved(since)
-        } else {
-            let since = note.undecodable_since.filter(|_| self.has_workers() && self.max_attempts.is_some());
-            let death = since.map_or(Millis::MAX, |since| since + MAX_UNDECODABLE_TIME);
-            self.parked.insert((death, position));
-            Place::Parked(death)
+    fn list(&mut self, position: Position, place: Place) {
+        match place {
+            Place::Behind | Place::Taken(_) | Place::Running(_) => {}
+            Place::Inherited => _ = self.inherited.insert(position),
+            Place::Ready(since) => _ = self.ready.insert((since, position)),
+            Place::Reserved(Reservation { since, call, shared_at, is_suspect }) => {
+                self.reserved.entry((call, is_suspect)).or_default().insert((since, position));
+                self.reservations.insert((shared_at, position));
+            }
+            Place::Delayed(end) => _ = self.delayed.insert((end, position)),
+            Place::Parked(death) => _ = self.parked.insert((death, position)),
+            Place::Acknowledged => {
+                self.acknowledged.push(position);
+                self.changes += 1;
+            }
+            Place::Dying => self.dying.push(position),
         }
     }
 
-    /// Moves a message that does not run to a place that the caller keeps track of.
-    pub(super) fn move_to(&mut self, position: Position, place: Place) {
-        match std::mem::replace(&mut self.entry(position).place, place) {
-            Place::Behind => {}
-            Place::Inherited => _ = self.inherited.waiting.remove(&position),
+    fn unlist(&mut self, position: Position, place: Place) {
+        match place {
+            Place::Behind | Place::Taken(_) | Place::Running(_) => {}
+            Place::Inherited => _ = self.inherited.remove(&position),
             Place::Ready(since) => _ = self.ready.remove(&(since, position)),
-            Place::Reserved(since) => self.unreserve(since, position),
+            Place::Reserved(Reservation { since, .. }) => {
+                for messages in self.reserved.values_mut() {
+                    messages.remove(&(since, position));
+                }
+            }
             Place::Delayed(end) => _ = self.delayed.remove(&(end, position)),
             Place::Parked(death) => _ = self.parked.remove(&(death, position)),
-            Place::Taken(call) => self.untake(call, position),
-            former @ (Place::Running(_) | Place::Finished) => unreachable!("the message is {former:?}"),
-        }
-    }
-
-    pub(in crate::queue) fn poll_timeout(&self) -> Option<Millis> {
-        [self.delayed.first(), self.parked.first(), self.reservations.first()]
-            .into_iter()
-            .flatten()
-            .map(|(time, _)| *time)
-            .chain(self.failing.poll_timeout())
-            .min()
-    }
-
-    pub(in crate::queue::section) fn handle_timeout(&mut self, now: Millis) {
-        while let Some(position) = pop_due(&mut self.delayed, now) {
-            match self.entries.get(&position).map(|entry| entry.place) {
-                Some(Place::Delayed(end)) if end <= now => self.place(position, now),
-                None if self.skipped.contains(position) => _ = self.exhausted.insert(position),
-                // It was unloaded, and then discarded or read again.
-                _ => {}
+            Place::Acknowledged => unreachable!("only a save removes an acknowledged message"),
+            Place::Dying => {
+                let index = self.dying.iter().position(|dying| *dying == position).expect("it is listed");
+                self.dying.swap_remove(index);
             }
         }
-        self.unload_delayed();
-        self.failing.handle_timeout(now);
-        while let Some(position) = pop_due(&mut self.reservations, now) {
-            self.share_reservation(position);
-        }
-        while let Some(position) = pop_due(&mut self.parked, now) {
-            self.kill(position);
-        }
     }
 
-    fn kill(&mut self, position: Position) {
-        self.entry(position).place = Place::Finished;
-        self.dying.push(position);
+    pub(super) fn acknowledged(&self) -> &[Position] {
+        &self.acknowledged
     }
 
-    pub(super) fn acknowledge(&mut self, position: Position) {
-        self.entry(position).place = Place::Finished;
-        self.acknowledged.push(position);
-        self.changes += 1;
+    pub(super) fn dying(&self) -> &[Position] {
+        &self.dying
     }
 
-    /// Ends the run of a message.
-    pub(super) fn apply_outcome(&mut self, position: Position, outcome: Outcome, now: Millis) {
-        let before = self.note(position);
-        let failed = Note { attempts: before.attempts.saturating_add(1), ..Note::default() };
-        if let Some(error) = outcome.run_error() {
-            self.entry(position).error = Some(error.into());
+    /// Returns the first messages of these two places. Each keeps its place until [`forget`](Self::forget).
+    pub(super) fn take_saved(&mut self, acknowledged: usize, dead: usize) -> Vec<Position> {
+        self.dying.drain(..dead).chain(self.acknowledged.drain(..acknowledged)).collect()
+    }
+
+    pub(super) fn forget(&mut self, position: Position) {
+        self.all.remove(&position);
+    }
+
+    pub(super) fn inherited(&self) -> Vec<Position> {
+        self.inherited.iter().copied().collect()
+    }
+
+    /// Removes the messages whose place depends on the workers.
+    pub(super) fn take_dependent(&mut self) -> Vec<Position> {
+        let mut dependent = std::mem::take(&mut self.parked);
+        dependent.extend(std::mem::take(&mut self.reserved).into_values().flatten());
+        self.reservations.clear();
+        for (_, position) in &dependent {
+            self.all.remove(position);
         }
-        match outcome {
-            Outcome::Done => return self.acknowledge(position),
-            Outcome::FailedForGood(_) => {
-                self.set_note(position, failed);
-                return self.kill(position);
+        dependent.into_iter().map(|(_, position)| position).collect()
+    }
+
+    pub(super) fn first_ready(&self) -> Option<Position> {
+        self.ready.first().map(|(_, position)| *position)
+    }
+
+    /// Returns the number of the messages that any worker may take, now or after the wait for the previous workers.
+    pub(super) fn ready_len(&self) -> usize {
+        self.ready.len() + self.inherited.len()
+    }
+
+    /// Returns the number of the messages that wait for a retry or for a suitable worker.
+    pub(super) fn stalled_len(&self) -> usize {
+        self.delayed.len() + self.parked.len()
+    }
+
+    /// Returns the number of the messages for a call that are no suspects.
+    pub(super) fn ordinary_len(&self, call: CallId) -> usize {
+        self.reserved.get(&(call, false)).map_or(0, Schedule::len) + self.ready.len()
+    }
+
+    /// Returns the message of one sort that has waited longest for a call.
+    pub(super) fn next_for(&self, call: CallId, is_suspect: bool, takes_ready: bool) -> Option<Position> {
+        let reserved = self.reserved.get(&(call, is_suspect)).and_then(Schedule::first);
+        let ready = self.ready.first().filter(|_| takes_ready && !is_suspect);
+        reserved.into_iter().chain(ready).min().map(|(_, position)| *position)
+    }
+
+    pub(super) fn delayed(&self) -> impl DoubleEndedIterator<Item = Position> {
+        self.delayed.iter().map(|(_, position)| *position)
+    }
+
+    pub(super) fn poll_timeout(&self) -> Option<Millis> {
+        let firsts = [&self.delayed, &self.parked, &self.reservations].into_iter().filter_map(Schedule::first);
+        firsts.map(|(time, _)| *time).min()
+    }
+
+    /// Removes a message whose delay has ended.
+    pub(super) fn pop_delayed(&mut self, now: Millis) -> Option<Position> {
+        let position = first_due(&self.delayed, now)?;
+        self.set(position, Place::Behind);
+        Some(position)
+    }
+
+    /// Returns a parked message whose time has ended.
+    pub(super) fn first_expired(&self, now: Millis) -> Option<Position> {
+        first_due(&self.parked, now)
+    }
+
+    /// Returns a reserved message that must be [shared](Self::share) now.
+    pub(super) fn pop_reservation(&mut self, now: Millis) -> Option<Position> {
+        loop {
+            let position = first_due(&self.reservations, now)?;
+            self.reservations.pop_first();
+            if matches!(self.of(position), Place::Reserved(_)) {
+                return Some(position);
             }
-            Outcome::Failed(_) | Outcome::FailedWith(..) => {
-                let retry_at = now + self.retry_delay(position, now);
-                self.set_note(position, Note { retry_at, ..failed });
-            }
-            Outcome::Postponed(delay) => {
-                self.entry(position).error = None;
-                let retry_at = now + delay.min(MAX_DELAY);
-                self.set_note(position, Note { attempts: before.attempts, retry_at, ..Note::default() });
-            }
-            Outcome::Undecodable(_) => {
-                let entry = self.entry(position);
-                entry.unsuitable.push(entry.last_call);
-                let undecodable_since = before.undecodable_since.or(Some(now));
-                self.set_note(position, Note { undecodable_since, ..before.returned() });
-            }
-            Outcome::Dropped => self.count_repetition(position, Repetition::Returned, now),
         }
-        self.place(position, now);
     }
 
-    /// Spreads the retries of messages that fail within a second of each other, which would otherwise fail together again.
-    fn retry_delay(&mut self, position: Position, now: Millis) -> Millis {
-        let note = self.note(position);
-        let previous = self.last_failure.replace((now, position));
-        // The previous failure may be the last one of its predecessor.
-        let is_together = |(time, other)| now < time + MIN_BACKOFF && self.entries.contains_key(&other);
-        if !previous.is_some_and(is_together) {
-            return note.backoff();
+    pub(super) fn share(&mut self, position: Position, calls: impl Iterator<Item = CallId>) {
+        let Place::Reserved(Reservation { since, is_suspect, .. }) = self.of(position) else { return };
+        for call in calls {
+            self.reserved.entry((call, is_suspect)).or_default().insert((since, position));
         }
-        let shortest = note.backoff().min(MAX_BACKOFF / 2);
-        let mut hasher = DefaultHasher::new();
-        (&self.entries[&position].item.key, position, note.attempts).hash(&mut hasher);
-        shortest + hasher.finish() % shortest
     }
 
-    /// Records a run that has ended without a result. Its message need not have an entry.
-    pub(super) fn count_repetition(&mut self, position: Position, cause: Repetition, now: Millis) {
-        let before = self.note(position);
-        let note = if cause.may_be_crash() { before.crashed(now) } else { before.returned() };
-        if let Some(entry) = self.entries.get_mut(&position).filter(|_| note.attempts > before.attempts) {
-            entry.error = Some(RunError::crash().into());
+    pub(super) fn assert_invariants(&self) {
+        let mut listed = 0;
+        for (position, place) in self.all() {
+            let is_listed = match place {
+                Place::Behind => false,
+                Place::Taken(_) | Place::Running(_) => continue,
+                Place::Reserved(Reservation { since, call, is_suspect, .. }) => {
+                    assert!(self.reserved[&(call, is_suspect)].contains(&(since, position)), "its worker can take it");
+                    continue;
+                }
+                Place::Inherited => self.inherited.contains(&position),
+                Place::Ready(since) => self.ready.contains(&(since, position)),
+                Place::Delayed(end) => self.delayed.contains(&(end, position)),
+                Place::Parked(death) => self.parked.contains(&(death, position)),
+                Place::Acknowledged | Place::Dying => true,
+            };
+            assert!(is_listed, "message {position} is listed as {place:?}");
+            listed += 1;
         }
-        self.set_note(position, note);
-        self.repeated_runs += 1;
-        *self.repetitions.entry(cause).or_default() += 1;
-        self.changes += 1;
+        let finished = self.acknowledged.len() + self.dying.len();
+        assert_eq!(listed, self.ready_len() + self.stalled_len() + finished, "a message has one place");
     }
 }
 
-fn pop_due(schedule: &mut Schedule, now: Millis) -> Option<Position> {
-    schedule.first().filter(|(time, _)| *time <= now)?;
-    schedule.pop_first().map(|(_, position)| position)
+fn first_due(schedule: &Schedule, now: Millis) -> Option<Position> {
+    schedule.first().filter(|(time, _)| *time <= now).map(|(_, position)| *position)
 }
