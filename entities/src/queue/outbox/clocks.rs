@@ -105,7 +105,7 @@ impl Findings {
             if !record.name.starts_with(READING_PREFIX) {
                 found.add_message(record);
             } else if let Ok(reading) = unseal::<Reading>(&record.name, &record.value) {
-                found.add_reading(reading);
+                found.add_step(reading);
                 self.readings.push((record.clone(), reading));
             }
         }
@@ -115,11 +115,10 @@ impl Findings {
         self.shards.keys().copied().collect()
     }
 
-    /// Returns the records of the readings from which no clock continues.
+    /// Returns the records of the readings from which no later owner will continue.
     pub(super) fn obsolete(&self) -> impl Iterator<Item = &Record> {
-        let is_obsolete =
-            |(record, reading): &&(Record, Reading)| self.shards[&record.shard].needed_reading() != Some(*reading);
-        self.readings.iter().filter(is_obsolete).map(|(record, _)| record)
+        let obsolete = self.readings.iter().filter(|(record, reading)| !self.shards[&record.shard].needs(*reading));
+        obsolete.map(|(record, _)| record)
     }
 }
 
@@ -131,6 +130,8 @@ struct Found {
     /// The last series with a delayed message.
     delayed_series: Option<u64>,
     last_reading: Option<Reading>,
+    /// The last reading with a record of its own.
+    last_step: Option<Reading>,
 }
 
 impl Found {
@@ -148,6 +149,16 @@ impl Found {
 
     fn add_reading(&mut self, reading: Reading) {
         self.last_reading = self.last_reading.max(Some(reading));
+    }
+
+    fn add_step(&mut self, reading: Reading) {
+        self.last_step = self.last_step.max(Some(reading));
+        self.add_reading(reading);
+    }
+
+    /// Returns whether the record of a reading must stay. A message with a later reading may leave before the older ones.
+    fn needs(&self, step: Reading) -> bool {
+        self.last_step == Some(step) && self.needed_reading().is_some_and(|needed| needed.series == step.series)
     }
 
     /// Returns the reading from which the series continues, if it does.
