@@ -423,7 +423,8 @@ impl Forwarder {
 
     /// Continues after a read that has found no batch.
     fn end_or_wait(&mut self, context: &Context<'_>) -> Step {
-        if self.reader.has_unread() {
+        // A read with the former shards has passed the records of the new ones.
+        if self.reader.has_unread() || *context.situation.epochs != self.epochs {
             return self.start_round(context);
         }
         if let Some(id) = self.hold.take_released() {

@@ -87,6 +87,8 @@ struct Model {
     is_down: bool,
     full_key: Option<Key>,
     lacks_space_for_delays: bool,
+    /// Thirds of the time for which that holds.
+    crowding: u8,
 }
 
 fn unavailable() -> StoreError {
@@ -120,6 +122,7 @@ impl Model {
             is_down: false,
             full_key: None,
             lacks_space_for_delays: false,
+            crowding: (seed % 4) as u8,
         };
         model.hosts = vec![model.new_host(), model.new_host()];
         (0..SHARDS).for_each(|shard| model.move_shard(shard));
@@ -378,7 +381,7 @@ impl Model {
             10..13 => self.step_clock(),
             13..18 => self.is_down = self.random.bool(),
             18..23 => self.full_key = self.random.choice(keys()).filter(|_| self.random.bool()),
-            23..28 => self.lacks_space_for_delays = self.random.u8(..3) == 0,
+            23..28 => self.lacks_space_for_delays = self.random.u8(..3) < self.crowding,
             28..50 => self.scan_gained_shards(host),
             50..70 => self.idle(10_000),
             70..170 if self.saves.contains_key(&sender) => self.end_save(sender),
