@@ -161,6 +161,23 @@ fn imports_of_entities_form_no_cycle() {
 }
 
 #[test]
+fn state_machines_of_queues_have_no_io() {
+    let is_machine = |file: &str| {
+        let is_part = file.starts_with("queue/outbox") || file.starts_with("queue/section");
+        is_part && !file.starts_with("queue/outbox/driver")
+    };
+    let sources = Sources::read_directory("entities/src");
+    for Source { file, paths } in sources.files.values().filter(|source| is_machine(&source.file)) {
+        for path in paths.iter().filter(|path| !path.is_test()) {
+            let text = path.segments.join("::");
+            let is_impure = ["MessageId::random", "system_time"].iter().any(|item| text.ends_with(item));
+            let is_forbidden = NOT_IN_PROTO.iter().any(|item| text.starts_with(item));
+            assert!(!is_impure && !is_forbidden, "entities/src/{file}:{}: {text}", path.line);
+        }
+    }
+}
+
+#[test]
 fn imports_of_feeds_form_no_cycle() {
     let mut imports = Sources::read_directory("feeds/src").imports();
     imports.retain(|import| import.to != "lib.rs");
