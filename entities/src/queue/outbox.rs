@@ -7,13 +7,13 @@
 //! 2. **Order.** A message reaches its section before each later one of its sender and key that is not due earlier.
 //! 3. **Delay.** A message is forwarded at once, with the rest of its delay, so it never runs early. It is late by the time of
 //!    the requests. One forwarder keeps the messages with equal delays in order, even if that time varies.
-//! 4. **Clocks.** Only the time between two owners of a shard depends on the system's clock. A step of that clock changes no
-//!    delay once the owner has saved it.
+//! 4. **Clocks.** Only the time between two owners of a shard depends on the system's clock. A step of that clock counts as a
+//!    correction: once the owner has saved it, it changes no delay for a next owner whose clock agrees.
 //!
 //! | file | work |
 //! |---|---|
 //! | `forwarder` | the states in which the records for one section are read, sent and removed |
-//! | `reader` | selects the next records |
+//! | `reader`, `page` | select the next batch from scans of the store |
 //! | `refusals` | holds back the key of a refused message, and schedules its retries |
 //! | `delays`, `hold`, `pace` | the delays, the protection from duplicates, and the size and timeout of a request |
 //! | `clocks` | the time of each shard, which its next owner continues |
@@ -26,6 +26,7 @@ mod driver;
 mod forwarder;
 mod hold;
 mod pace;
+mod page;
 mod reader;
 mod records;
 mod refusals;
@@ -44,7 +45,7 @@ pub use self::refusals::RefusedMessage;
 use super::item::MessageId;
 use super::name::SectionKey;
 use super::outgoing::Outgoing;
-use super::{OutboxStats, QueueError, TARGET};
+use super::{OutboxStats, QueueError};
 use crate::error::explain;
 use crate::shards::Epochs;
 use crate::store::{Record, RecordWrite};
@@ -54,7 +55,6 @@ const MAX_SIZE: u64 = 64 << 20;
 
 /// The settings of an outbox.
 struct Params {
-    kind: &'static str,
     is_of_guest: bool,
     /// Of the first request.
     timeout: Duration,
@@ -165,28 +165,22 @@ impl Machine {
 
     /// Makes a forwarder new again, because its last output will get no response.
     fn on_interrupted(&mut self, section: &SectionKey) {
-        self.forwarders.get_mut(section).expect("a forwarder stays until its end").on_interrupted();
+        self.forwarders.get_mut(section).expect("a forwarder stays until its end").on_interrupted(&self.params);
     }
 
-    /// Takes the response to the last output of a forwarder, and returns its next output.
-    fn handle(&mut self, section: &SectionKey, input: Input, situation: Situation<'_>) -> Output {
+    /// Takes the response to the last output of a forwarder, and returns its next output. Also returns the error with which the
+    /// messages for its queue have begun to wait, if they have.
+    fn handle(&mut self, section: &SectionKey, input: Input, situation: Situation<'_>) -> (Output, Option<QueueError>) {
         let forwarder = self.forwarders.get_mut(section).expect("a forwarder stays until its end");
         let had_error = forwarder.error().is_some();
         let output = forwarder.handle(input, &Context { section, clocks: &self.clocks, situation });
-        if !had_error && let Some(error) = self.forwarders[section].error() {
-            self.warn_once(section.queue(), error);
-        }
+        let new_error = forwarder.error().filter(|_| !had_error).cloned();
+        let first_error =
+            new_error.filter(|_| self.of_queue(section.queue()).filter_map(Forwarder::error).count() == 1);
         if matches!(output, Output::End) {
             self.forwarders.remove(section);
         }
-        output
-    }
-
-    fn warn_once(&self, queue: &str, error: &QueueError) {
-        let is_first = self.of_queue(queue).filter_map(Forwarder::error).count() == 1;
-        if is_first && *error != QueueError::shutdown() {
-            tracing::warn!(target: TARGET, kind = self.params.kind, queue, error = explain(error), "outbox cannot forward messages");
-        }
+        (output, first_error)
     }
 
     /// Takes the removal of a refused message. Its record is absent if the store no longer had it.

@@ -17,14 +17,14 @@ use super::clocks::Now;
 use super::forwarder::{Input, Output};
 use super::records::{Stored, removal};
 use super::{Machine, Params, RefusedMessage, Situation};
-use crate::error::StoreError;
+use crate::error::{StoreError, explain};
 use crate::queue::clock::system_time;
 use crate::queue::item::MessageId;
 use crate::queue::name::SectionKey;
 use crate::queue::outgoing::Outgoing;
 use crate::queue::requests::Requests;
 use crate::queue::stored::Millis;
-use crate::queue::{OutboxStats, QueueError};
+use crate::queue::{OutboxStats, QueueError, TARGET};
 use crate::shards::Epochs;
 use crate::store::{DynStore, Record, RecordRemoval, RecordScan};
 
@@ -57,7 +57,6 @@ impl Outbox {
         let mut seed = DefaultHasher::new();
         (node.name().as_str(), kind).hash(&mut seed);
         let params = Params {
-            kind,
             is_of_guest: requests.is_of_guest(),
             timeout: requests.default_timeout(),
             id: MessageId::random(),
@@ -181,12 +180,18 @@ impl Task {
     fn handle(&self, input: Input) -> Output {
         let Self { outbox, section, .. } = self;
         let max_request_size = outbox.max_message_size.min(outbox.store.max_write_size());
+        let mut handled = None;
         let epochs = outbox.epochs.borrow();
-        let mut output = Output::End;
         outbox.machine.send_if_modified(|machine| {
-            output = machine.handle(section, input, Situation { now: outbox.now(), epochs: &epochs, max_request_size });
+            let situation = Situation { now: outbox.now(), epochs: &epochs, max_request_size };
+            let (output, _) = handled.insert(machine.handle(section, input, situation));
             matches!(output, Output::Pause(_) | Output::Wait(_) | Output::End)
         });
+        drop(epochs);
+        let (output, first_error) = handled.expect("the closure has run");
+        if let Some(error) = first_error.filter(|error| *error != QueueError::shutdown()) {
+            tracing::warn!(target: TARGET, kind = outbox.kind, queue = section.queue(), error = explain(&error), "outbox cannot forward messages");
+        }
         output
     }
 

@@ -9,7 +9,7 @@
 //!     └ no batch → Releasing → the end, or Blocked if records remain
 //! ```
 //!
-//! A failure in any state leads to `Pausing`, and then to the next round.
+//! A refusal holds back one key, or the messages that are not due. Other failures lead to `Pausing`, and then to the next round.
 
 use std::time::{Duration, Instant};
 
@@ -62,17 +62,25 @@ enum State {
     /// It reads the record of a refused message.
     Fetching(Retry),
     /// It reads the next batch. `is_prepared` is set if that replaces a batch which has passed `Preparing`.
-    Reading { read: Read, is_prepared: bool },
+    Reading {
+        read: Read,
+        is_prepared: bool,
+    },
     /// A delay starts when its request arrives, so an empty request first waits for a gate, a host and the store.
     Preparing(Batch),
     /// `has_early` is set if a message is not due yet.
-    Sending { batch: Batch, delays: Vec<Millis>, has_early: bool },
+    Sending {
+        batch: Batch,
+        delays: Vec<Millis>,
+        has_early: bool,
+    },
     /// The section has the batch.
     Removing(Batch),
     /// It lets the section forget the ids of the last batch.
     Releasing,
     /// Each record is held back by a refusal, or is not due and has no space in the queue.
     Blocked,
+    Ended,
 }
 
 /// The messages of one request.
@@ -91,8 +99,6 @@ type Step = (State, Output);
 
 pub(super) struct Forwarder {
     state: State,
-    /// The shards of the present round.
-    epochs: Epochs,
     reader: Reader,
     refusals: Refusals,
     delays: Delays,
@@ -109,7 +115,6 @@ impl Forwarder {
         let seed = params.seed.wrapping_add(number);
         Self {
             state: State::New,
-            epochs: Epochs::new(),
             reader: Reader::default(),
             refusals: Refusals::new(seed),
             delays: Delays::default(),
@@ -124,11 +129,12 @@ impl Forwarder {
         matches!(self.state, State::New)
     }
 
+    /// Returns whether all records are held back. That also holds during their retries.
     pub(super) fn is_blocked(&self) -> bool {
-        matches!(self.state, State::Blocked) && !self.reader.has_unread()
+        self.reader.is_exhausted()
     }
 
-    /// Returns whether no task would notice a new record.
+    /// Returns whether its task may not notice a new record.
     pub(super) fn is_asleep(&self) -> bool {
         self.is_new() || self.is_blocked()
     }
@@ -180,9 +186,11 @@ impl Forwarder {
         self.state = State::Pausing;
     }
 
-    pub(super) fn on_interrupted(&mut self) {
+    pub(super) fn on_interrupted(&mut self, params: &Params) {
         self.state = State::New;
-        self.epochs.clear();
+        self.reader.set_epochs(Epochs::new());
+        self.reader.rewind();
+        self.pace.restart(params);
         self.hold.abandon();
     }
 
@@ -225,15 +233,14 @@ impl Forwarder {
 
     fn start_round(&mut self, context: &Context<'_>) -> Step {
         let epochs = context.situation.epochs;
-        if *epochs != self.epochs {
+        if epochs != self.reader.epochs() {
             return (State::Resuming(epochs.clone()), Output::Resume(epochs.clone()));
         }
         self.retry_or_read(&Refusal::ALL, context)
     }
 
     fn on_resumed(&mut self, epochs: Epochs, context: &Context<'_>) -> Step {
-        self.reader.set_shards(&epochs);
-        self.epochs = epochs;
+        self.reader.set_epochs(epochs);
         for refusal in Refusal::ALL {
             self.unblock_all(refusal);
         }
@@ -284,7 +291,7 @@ impl Forwarder {
         is_prepared: bool,
         context: &Context<'_>,
     ) -> Result<Step, QueueError> {
-        match self.reader.on_page(read, page, &self.refusals, context) {
+        match self.reader.on_scanned(read, page, &self.refusals, context) {
             Next::Scan(read, scan) => Ok((State::Reading { read, is_prepared }, Output::Scan(scan))),
             Next::Batch(messages) if is_prepared => Ok(self.send(Batch { messages, retry: None }, context)),
             Next::Batch(messages) => Ok(self.prepare(Batch { messages, retry: None }, context)),
@@ -323,7 +330,7 @@ impl Forwarder {
         tracing::debug!(target: TARGET, section = %context.section, messages = batch.messages.len(), has_early, "outbox sends messages");
         let items = Items(batch.messages.iter().map(|waiting| waiting.item.clone()).collect());
         let options = Options { delays: delays.clone(), receipt: None };
-        let command = Command::append(items, self.hold.source(&self.epochs), options);
+        let command = Command::append(items, self.hold.source(self.reader.epochs()), options);
         (State::Sending { batch, delays, has_early }, self.ask(command))
     }
 
@@ -336,7 +343,7 @@ impl Forwarder {
         if has_early {
             self.delays.set_error(None);
         }
-        let removals = batch.messages.iter().map(|waiting| removal(&waiting.record, &self.epochs)).collect();
+        let removals = batch.messages.iter().map(|waiting| removal(&waiting.record, self.reader.epochs())).collect();
         (State::Removing(batch), Output::Remove(removals))
     }
 
@@ -424,17 +431,18 @@ impl Forwarder {
     /// Continues after a read that has found no batch.
     fn end_or_wait(&mut self, context: &Context<'_>) -> Step {
         // A read with the former shards has passed the records of the new ones.
-        if self.reader.has_unread() || *context.situation.epochs != self.epochs {
+        if self.reader.has_unread() || context.situation.epochs != self.reader.epochs() {
             return self.start_round(context);
         }
         if let Some(id) = self.hold.take_released() {
             return (State::Releasing, self.ask(Command::Release(id)));
         }
         let Some(until) = self.refusals.next_retry().into_iter().chain(self.reader.omits_early_until()).min() else {
-            return (State::New, Output::End);
+            return (State::Ended, Output::End);
         };
         let delay = until.saturating_duration_since(context.situation.now.instant);
         tracing::debug!(target: TARGET, section = %context.section, ?delay, "outbox has only messages that it holds back");
+        self.reader.on_exhausted();
         (State::Blocked, Output::Wait(until))
     }
 

@@ -50,6 +50,10 @@ impl Pace {
         Self { is_of_guest: params.is_of_guest, batch, is_probing: false, timeout: params.timeout, failures: 0, seed }
     }
 
+    pub(super) fn restart(&mut self, params: &Params) {
+        *self = Self::new(params, self.seed);
+    }
+
     pub(super) fn timeout(&self) -> Duration {
         self.timeout
     }

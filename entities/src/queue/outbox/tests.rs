@@ -85,6 +85,7 @@ struct Model {
     /// One of this many operations fails.
     fault_interval: u32,
     is_down: bool,
+    is_slow: bool,
     full_key: Option<Key>,
     lacks_space_for_delays: bool,
     /// Thirds of the time for which that holds.
@@ -120,6 +121,7 @@ impl Model {
             holds: Vec::new(),
             fault_interval: 8,
             is_down: false,
+            is_slow: false,
             full_key: None,
             lacks_space_for_delays: false,
             crowding: (seed % 4) as u8,
@@ -139,13 +141,7 @@ impl Model {
     }
 
     fn new_host(&mut self) -> Host {
-        let params = Params {
-            kind: "kind",
-            is_of_guest: false,
-            timeout: Duration::ZERO,
-            id: self.id(),
-            seed: self.random.u64(..),
-        };
+        let params = Params { is_of_guest: false, timeout: Duration::ZERO, id: self.id(), seed: self.random.u64(..) };
         Host {
             machine: Machine::new(params),
             epochs: Epochs::new(),
@@ -292,13 +288,14 @@ impl Model {
         let progress = match progress {
             Progress::Performed(input) => {
                 let max_request_size = self.random.choice([1, 2000, usize::MAX]).unwrap();
-                match machine.handle(&section, input, Situation { now, epochs, max_request_size }) {
+                match machine.handle(&section, input, Situation { now, epochs, max_request_size }).0 {
                     Output::End => return,
                     Output::Pause(_) => Progress::Performed(Input::Woken),
                     output => Progress::Requested(output),
                 }
             }
             Progress::Requested(Output::Wait(until)) if now.instant < until && machine.is_blocked(&section) => progress,
+            Progress::Requested(Output::Ask { .. }) if self.is_slow && self.random.u8(..60) > 0 => progress,
             Progress::Requested(output) => Progress::Performed(self.perform(host, task, output)),
         };
         self.hosts[host].tasks.insert(section, (task, progress));
@@ -386,6 +383,7 @@ impl Model {
             50..70 => self.idle(10_000),
             70..170 if self.saves.contains_key(&sender) => self.end_save(sender),
             70..170 => self.start_save(sender),
+            170..173 => self.is_slow = self.random.bool(),
             _ => self.run_task(host),
         }
     }
@@ -394,6 +392,7 @@ impl Model {
     fn finish(&mut self) {
         self.fault_interval = u32::MAX;
         self.is_down = false;
+        self.is_slow = false;
         self.full_key = None;
         self.lacks_space_for_delays = false;
         (0..2).for_each(|host| self.scan_gained_shards(host));
@@ -442,7 +441,7 @@ impl Model {
 
 #[test]
 fn promises_hold_under_failures_moves_restarts_and_steps_of_the_clock() {
-    for seed in kit::test_env::seeds(0..100) {
+    for seed in kit::test_env::seeds(0..400) {
         let run = || {
             let mut model = Model::new(seed);
             (0..2000).for_each(|_| model.step());
