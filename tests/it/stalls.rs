@@ -90,10 +90,20 @@ async fn concurrent_calls_do_not_stall() {
 #[tokio::test(start_paused = true)]
 async fn transfers_in_both_directions_do_not_stall() {
     for load in [Load::Messages(16 * KIB), Load::Messages(MIB), Load::Stream] {
-        let (world, [a, b]) = pair(lan()).await;
-        let mut transfers = [Transfer::start(&a, &b, load), Transfer::start(&b, &a, load)];
-        let silence = longest_silence(&world, sleep(millis(100))).await;
-        assert!(silence < millis(10), "{load:?}: {silence:?}");
-        assert!(transfers.iter_mut().all(|transfer| transfer.received() > MIB as u64));
+        assert_no_stall_in_both_directions(lan(), load, millis(100)).await;
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn transfers_that_overflow_both_queues_do_not_stall() {
+    let path = lan().bandwidth(12_500_000).queue(32_000);
+    assert_no_stall_in_both_directions(path, Load::Messages(MIB), secs(1)).await;
+}
+
+async fn assert_no_stall_in_both_directions(path: Conditions, load: Load, time: Duration) {
+    let (world, [a, b]) = pair(path).await;
+    let mut transfers = [Transfer::start(&a, &b, load), Transfer::start(&b, &a, load)];
+    let silence = longest_silence(&world, sleep(time)).await;
+    assert!(silence < millis(10), "{load:?}: {silence:?}");
+    assert!(transfers.iter_mut().all(|transfer| transfer.received() > MIB as u64));
 }

@@ -155,6 +155,16 @@ fn only_a_long_path_with_a_loss_counts_as_lossy() {
 }
 
 #[test]
+fn loss_allows_an_extra_packet_only_on_a_short_path() {
+    for (min_rtt, is_allowed) in [(SHORT_PATH, true), (SHORT_PATH + Duration::from_micros(1), false)] {
+        let (mut controller, now) = wrap(Fixed::default(), TOLERANT);
+        controller.min_rtt = min_rtt;
+        controller.on_congestion_event(now, now, false, 1000);
+        assert_eq!(controller.shared.has_extra_packet.load(Ordering::Relaxed), is_allowed);
+    }
+}
+
+#[test]
 fn only_quiet_rounds_raise_the_minimum_round_trip() {
     let longer = 5 * RTT;
     for (packets, app_limited, expected) in [(7, true, longer), (7, false, RTT), (8, true, RTT)] {
