@@ -105,7 +105,9 @@ impl QueueLimit {
     }
 
     fn lift(&mut self, limit: Limit, round: Round, target: Target, now: Instant) -> Mode {
-        let duration = match self.last_lift {
+        // The short target is also lifted for the queue of a peer, which says nothing against the long one.
+        let last_lift = self.last_lift.filter(|last| target.length == Length::Short || last.target == Length::Long);
+        let duration = match last_lift {
             Some(last) if now < last.until + MAX_LIFT => 2 * last.duration,
             _ => LIFTED_ROUNDS * round.sample.least_rtt,
         };

@@ -62,8 +62,8 @@ impl History {
         self.rounds = self.rounds.wrapping_add(1);
         self.rtts = [sample.least_rtt, self.rtts[0], self.rtts[1]];
         self.downward_rounds = match self.rounds % DOWNWARD_PROBE_ROUNDS {
-            // A limit shows its effect only in the round after the next one.
-            _ if sample.least_rtt < self.base_rtt => 2,
+            // A limit falls during one round, and shows its effect two rounds later.
+            _ if sample.least_rtt < self.base_rtt => 3,
             BETWEEN_UPWARD_PROBES => 1,
             _ => self.downward_rounds.saturating_sub(1),
         };

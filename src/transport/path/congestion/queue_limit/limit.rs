@@ -17,7 +17,7 @@ const MAX_GROWTH: f64 = 2.0;
 const EFFICIENT_PACKETS: f64 = 16.0;
 const MIN_PACKETS: f64 = 4.0;
 
-/// Share of its best rate that a sender with the short target must keep. Fewer slow rounds in a row may be due to a pause of a node.
+/// Share of its best rate that a sender with the short target must keep. Fewer slow rounds may be due to a pause of a node.
 const MIN_RATE_SHARE: f64 = 0.875;
 pub(super) const SLOW_ROUNDS: u8 = 3;
 
@@ -91,7 +91,12 @@ impl Limit {
             return Verdict::Holds;
         }
         self.best_rate = self.best_rate.max(sample.rate());
-        self.slow_rounds = if is_slow { self.slow_rounds + 1 } else { 0 };
+        if is_slow {
+            self.slow_rounds += 1;
+        } else if !has_queue || target.length == Length::Long {
+            // A probe also raises the rate on a route that is longer than the short target, so only the RTT clears that target.
+            self.slow_rounds = 0;
+        }
         self.fitting = self.fit(round, target);
         self.wanted = (gain(round, target) * self.fitting).max(lowest_limit(sample));
         if self.slow_rounds == SLOW_ROUNDS {

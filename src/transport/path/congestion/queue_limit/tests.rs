@@ -135,13 +135,35 @@ fn rounds_that_drain_the_queue_are_not_slow() {
 }
 
 #[test]
-fn limit_is_lifted_after_three_slow_rounds_in_a_row() {
+fn limit_is_lifted_after_three_slow_rounds() {
     let mut sender = Sender::limited();
-    for packets in [349, 349, 351, 349, 349, 349] {
+    for packets in [349, 349, 351, 349] {
         assert!(!sender.is_lifted());
         sender.round(packets, 80);
     }
     assert!(sender.is_lifted());
+}
+
+#[test]
+fn round_at_the_short_target_clears_the_slow_rounds() {
+    for (rtt, is_lifted) in [(45, false), (46, true)] {
+        let mut sender = Sender::limited();
+        for (packets, rtt) in [(260, 60), (260, 60), (225, rtt), (260, 60)] {
+            sender.round(packets, rtt);
+        }
+        assert_eq!(sender.is_lifted(), is_lifted, "{rtt} ms");
+    }
+}
+
+#[test]
+fn shorter_rtt_is_followed_by_three_downward_probes() {
+    let mut sender = Sender::limited();
+    for _ in 0..3 {
+        sender.round(200, 45);
+    }
+    sender.min_rtt = 35;
+    let limits = [(175, 35), (200, 40), (200, 40), (200, 40)].map(|(packets, rtt)| sender.round(packets, rtt));
+    assert_eq!(limits, [150, 150, 150, 250].map(Some));
 }
 
 #[test]
@@ -160,7 +182,7 @@ fn lift_of_the_short_target_leaves_the_long_one() {
     let mut sender = Sender::new(40, true);
     sender.fail(200);
     assert_eq!(sender.round(50, 100), Some(1600), "twice the best rate for the time of the long target");
-    sender.fail(600);
+    assert_eq!(sender.fail(600), LIFTED_ROUNDS * Duration::from_millis(600), "it is the first lift of this target");
     assert_eq!(sender.round(400, 2000), None);
 }
 
