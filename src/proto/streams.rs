@@ -31,16 +31,16 @@ const MIN_RETURNED: u64 = 16 * 1024;
 /// Size up to which a window grows, in bytes. It fills 1 Gbit/s at a round trip of 150 ms.
 const MAX_WINDOW: u64 = 32 * 1024 * 1024;
 
-/// A window grows if it is read within this number of round trips. Credit is granted per half window, and a lost
-/// packet delays the items behind it for another round trip or two.
-const GROW_WITHIN: f64 = 4.0;
+/// A window grows if it is read within this number of round trips. Credit is granted per half window, and a packet
+/// that is lost several times delays the items behind it for a round trip each.
+const GROW_WITHIN: f64 = 6.0;
 
 /// A window below the usual size doubles if it is read within this number of round trips. It may have space for only one
 /// item, and its sender then idles for some round trips per item, while that waits behind other transfers.
-const DOUBLE_SMALL_WITHIN: f64 = 4.0 * GROW_WITHIN;
+const DOUBLE_SMALL_WITHIN: f64 = 16.0;
 
-/// A window shrinks if reading it takes this number of round trips. Half of it is then still four times too large.
-const SHRINK_AFTER: f64 = 8.0 * GROW_WITHIN;
+/// A window shrinks if reading it takes this number of round trips. Half of it is then still far too large to grow.
+const SHRINK_AFTER: f64 = 32.0;
 
 /// Shorter round trips count as this one, because credit also waits for the schedulers of both hosts.
 const MIN_RTT: Duration = Duration::from_millis(1);
@@ -598,8 +598,8 @@ mod tests {
             }
             tuner.on_credit_due(consumed, window, now, || rtt)
         };
-        assert_eq!([read(1000, 1, true), read(16_000, 3, true)], [Some(16_000), Some(32_000)]);
-        assert_eq!([read(32_000, 1, false), read(32_000, 5, true)], [None, None]);
+        assert_eq!([read(1000, 1, true), read(16_000, 5, true)], [Some(16_000), Some(32_000)]);
+        assert_eq!([read(32_000, 1, false), read(32_000, 7, true)], [None, None]);
         assert_eq!([read(1000, 15, true), read(12_000, 15, true)], [Some(2000), Some(16_000)]);
         assert_eq!([read(1000, 17, true), read(1000, 15, false), read(16_000, 15, true)], [None; 3]);
         assert_eq!([read(32_000, 33, true), read(1500, 33, false)], [Some(16_000), Some(1000)]);

@@ -253,7 +253,7 @@ async fn transfer_fills_a_path_with_heavy_random_loss() {
             [measure(&from, &to, &path, Load::Stream, [secs(10), secs(10)]).await.0]
         };
         let [share] = spreads(1..4, [&format!("share of {mbit} Mbit/s at a loss of {loss}")], run).await;
-        assert!(share.mean > 0.75 && share.min > 0.65);
+        assert!(share.mean > 0.85 && share.min > 0.75);
     }
 }
 
