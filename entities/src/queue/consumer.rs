@@ -54,7 +54,7 @@ use crate::key::Key;
 /// **A message crashes its process.** That message becomes a dead letter, and the messages that ran beside it do not.
 /// Because a crash does not show which job has caused it, a message that has lost two workers in a row runs alone, or
 /// beside fewer and fewer others. Only a crash while it runs alone counts as an attempt. No crash is counted if the
-/// worker reconnects.
+/// worker reconnects before another one has started the message.
 ///
 /// # The grace
 /// A worker that is cut off cannot know whether the host still waits for it. It therefore keeps each job only for a

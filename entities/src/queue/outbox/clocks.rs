@@ -86,6 +86,12 @@ impl Clocks {
         }
     }
 
+    /// Returns whether the clock of a shard has the series of a record, and has not reached its time.
+    pub(super) fn is_before(&self, shard: u16, record: &Record, now: Now) -> bool {
+        let pair = self.0.get(&shard).zip(records::stamp(record));
+        pair.is_some_and(|(clock, stamp)| clock.series == stamp.series && clock.time(now) < stamp.due)
+    }
+
     pub(super) fn is_early(&self, waiting: &Waiting, now: Now) -> bool {
         self.remaining(waiting, now) > 0
     }

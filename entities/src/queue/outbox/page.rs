@@ -1,10 +1,11 @@
 //! One page of the records for a section. Plain and delayed messages have different prefixes, so it merges several scans.
 
 use super::Context;
+use super::clocks::Now;
 use super::pace::Limits;
 use super::records::{Stored, after, end_of_series, order};
 use crate::queue::outgoing::{DELAYED_PREFIX, PREFIX};
-use crate::store::RecordScan;
+use crate::store::{Record, RecordScan};
 
 /// The records that a page should have.
 pub(super) struct Selection {
@@ -15,11 +16,12 @@ pub(super) struct Selection {
     pub(super) delayed: Delayed,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy)]
 pub(super) enum Delayed {
     /// The section has no delayed records.
     None,
-    OnlyDue,
+    /// The page has only the messages that were due at this time. A plain one that is sent during its scans might pass a delayed one.
+    DueAt(Now),
     All,
 }
 
@@ -32,7 +34,9 @@ pub(super) struct Page {
 /// The scans in their order.
 enum Stage {
     /// It is first, so that the next one has each plain message that was sent before one of its messages.
-    Delayed,
+    Delayed {
+        shards: Vec<u16>,
+    },
     Plain {
         delayed: Vec<Stored>,
     },
@@ -55,13 +59,37 @@ impl Selection {
         scan.start.push_str(start);
         RecordScan { size: self.limits.size as u32, limit: self.limits.len as u16, ..scan }
     }
+
+    /// Returns the first message that the page must omit, and the time at which it is not due.
+    fn first_early(&self, records: &[Stored], context: &Context<'_>) -> Option<(usize, Now)> {
+        let Delayed::DueAt(now) = self.delayed else { return None };
+        let is_early =
+            |stored: &Stored| matches!(stored, Stored::Message(waiting) if context.clocks.is_early(waiting, now));
+        records.iter().position(is_early).map(|index| (index, now))
+    }
+
+    /// Continues with the delayed messages that may be due although they follow an early one, because they have other clocks.
+    fn pass_early(&self, early: &Record, mut shards: Vec<u16>, now: Now, context: &Context<'_>) -> (Stage, RecordScan) {
+        shards.retain(|shard| !context.clocks.is_before(*shard, early, now));
+        let is_of_earlier_series = shards.contains(&early.shard);
+        let start = if is_of_earlier_series { end_of_series(early) } else { after(early) };
+        let scan = RecordScan { shards: shards.clone(), ..self.scan(DELAYED_PREFIX, &start, context) };
+        (Stage::Delayed { shards }, scan)
+    }
+
+    fn complete(&self, mut records: Vec<Stored>, context: &Context<'_>) -> Progress {
+        if let Delayed::DueAt(now) = self.delayed {
+            records.retain(|stored| !context.clocks.is_before(stored.record().shard, stored.record(), now));
+        }
+        Progress::Complete(records)
+    }
 }
 
 impl Page {
     pub(super) fn start(selection: Selection, context: &Context<'_>) -> (Self, RecordScan) {
         let (stage, prefix) = match selection.delayed {
             Delayed::None => (Stage::Plain { delayed: Vec::new() }, PREFIX),
-            Delayed::OnlyDue | Delayed::All => (Stage::Delayed, DELAYED_PREFIX),
+            Delayed::DueAt(_) | Delayed::All => (Stage::Delayed { shards: selection.shards.clone() }, DELAYED_PREFIX),
         };
         let scan = selection.scan(prefix, &selection.start, context);
         (Self { selection, stage }, scan)
@@ -74,38 +102,28 @@ impl Page {
     pub(super) fn on_scanned(self, mut found: Vec<Stored>, context: &Context<'_>) -> Progress {
         let Self { selection, stage } = self;
         let (stage, scan) = match stage {
-            Stage::Delayed => match first_omitted(&found, selection.delayed, context) {
-                // The rest of its series is due even later.
-                Some(0) => (Stage::Delayed, selection.scan(DELAYED_PREFIX, &end_of_series(found[0].record()), context)),
-                first_omitted => {
-                    found.truncate(first_omitted.unwrap_or(usize::MAX));
+            Stage::Delayed { shards } => match selection.first_early(&found, context) {
+                Some((0, now)) => selection.pass_early(found[0].record(), shards, now, context),
+                first_early => {
+                    found.truncate(first_early.map_or(usize::MAX, |(index, _)| index));
                     (Stage::Plain { delayed: found }, selection.scan(PREFIX, &selection.start, context))
                 }
             },
             Stage::Plain { delayed } => match (end_of(&found), end_of(&delayed)) {
-                (_, None) => return Progress::Complete(found),
+                (_, None) => return selection.complete(found, context),
                 (Some(end_of_plain), Some(end)) if end_of_plain < end => {
                     let scan = RecordScan { limit: 1, ..selection.scan(PREFIX, &end_of_plain, context) };
                     (Stage::BeyondPlain { delayed, plain: found }, scan)
                 }
-                (_, end) => return Progress::Complete(merge(found, delayed, end)),
+                (_, end) => return selection.complete(merge(found, delayed, end), context),
             },
             Stage::BeyondPlain { delayed, plain } => {
                 let end = end_of(if found.is_empty() { &delayed } else { &plain });
-                return Progress::Complete(merge(plain, delayed, end));
+                return selection.complete(merge(plain, delayed, end), context);
             }
         };
         Progress::Scan(Self { selection, stage }, scan)
     }
-}
-
-fn first_omitted(records: &[Stored], wanted: Delayed, context: &Context<'_>) -> Option<usize> {
-    records.iter().position(|stored| match stored {
-        Stored::Message(waiting) => {
-            wanted == Delayed::OnlyDue && context.clocks.is_early(waiting, context.situation.now)
-        }
-        Stored::Damaged(..) => false,
-    })
 }
 
 /// Returns the lowest [`order`] above those of a scan.

@@ -152,7 +152,7 @@ impl Reader {
         let shards = self.epochs.keys().copied().filter(|shard| !self.served.contains(shard)).collect();
         let delayed = match self.omits_early_until {
             _ if !self.has_delayed => Delayed::None,
-            Some(_) => Delayed::OnlyDue,
+            Some(_) => Delayed::DueAt(context.situation.now),
             None => Delayed::All,
         };
         let (page, scan) = Page::start(Selection { shards, start: self.cursor.clone(), limits, delayed }, context);

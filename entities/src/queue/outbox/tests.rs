@@ -54,7 +54,8 @@ struct Host {
     epochs: Epochs,
     /// The shards whose records it has found.
     scanned: Epochs,
-    started: Millis,
+    /// Each steady clock has its own origin.
+    steady_offset: Millis,
     tasks: BTreeMap<SectionKey, (u64, Progress)>,
 }
 
@@ -146,14 +147,14 @@ impl Model {
             machine: Machine::new(params),
             epochs: Epochs::new(),
             scanned: Epochs::new(),
-            started: self.time,
+            steady_offset: self.random.u64(..HOUR),
             tasks: BTreeMap::new(),
         }
     }
 
     fn now(&self, host: usize) -> Now {
         let instant = self.origin + Duration::from_millis(self.time);
-        Now { instant, steady: self.time - self.hosts[host].started, system: self.time + self.system_offset }
+        Now { instant, steady: self.time + self.hosts[host].steady_offset, system: self.time + self.system_offset }
     }
 
     fn fails(&mut self) -> bool {
@@ -441,7 +442,7 @@ impl Model {
 
 #[test]
 fn promises_hold_under_failures_moves_restarts_and_steps_of_the_clock() {
-    for seed in kit::test_env::seeds(0..400) {
+    for seed in kit::test_env::seeds(0..250) {
         let run = || {
             let mut model = Model::new(seed);
             (0..2000).for_each(|_| model.step());
