@@ -2,7 +2,7 @@
 //! Needs Linux with user namespaces or root, `/dev/net/tun`, `ip` and `python3`.
 //!
 //! ```text
-//! cargo bench --bench wan                        seven cases; 9 minutes with `--jobs 3`
+//! cargo bench --bench wan                        eight cases; 12 minutes with `--jobs 3`
 //! cargo bench --bench wan -- upload,2 --rtt 150  an upload at 2 % loss and 150 ms
 //! cargo bench --bench wan -- --help              all options
 //! ```

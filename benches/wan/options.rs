@@ -25,7 +25,7 @@ usage: cargo bench --bench wan -- [CASE[,LOSS]].. [OPTION]..
   --only TEXT    the contenders whose names contain this text, such as `distribute`
   --plot FILE    draws the ratios as SVG";
 
-const CASES: [&str; 7] = ["alone,1", "alone,3", "upload", "upload,1", "upload,3", "cubic", "policer"];
+const CASES: [&str; 8] = ["alone,1", "alone,3", "upload", "upload,1", "upload,3", "upload,5", "cubic", "policer"];
 
 /// Fits into a frame of tarpc.
 const MAX_SIZE: usize = 4 << 20;
