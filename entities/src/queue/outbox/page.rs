@@ -126,7 +126,7 @@ impl Page {
     }
 }
 
-/// Returns the lowest [`order`] above those of a scan.
+/// Returns the lowest [`order`] after the records of a scan.
 fn end_of(records: &[Stored]) -> Option<String> {
     records.last().map(|stored| after(stored.record()))
 }

@@ -1,4 +1,4 @@
-//! The records of an outbox, as they are read. [`Outgoing`](crate::queue::outgoing::Outgoing) writes those of messages.
+//! The records of an outbox, as they are read. [`Outgoing`](crate::queue::outgoing::Outgoing) writes the record of each message.
 //!
 //! Such a name has a prefix, the section, and the *order*: the [`Stamp`], an index and the shard.
 

@@ -144,7 +144,7 @@ impl Holders {
         &mut self.holder(worker).grace
     }
 
-    /// Takes an announcement without its claims. `changes` are those of the window so far.
+    /// Takes an announcement without its claims. `changes` counts the changes of the window so far.
     pub(super) fn on_announced(&mut self, announcement: &Announcement, changes: u64, now: Millis) {
         let holder = self.all.entry(announcement.worker).or_insert_with(|| {
             self.changes += 1;

@@ -96,7 +96,7 @@ impl Note {
 
 #[derive(Default)]
 pub(super) struct Retries {
-    /// Without those that have the default value.
+    /// A note with the default value is omitted.
     notes: BTreeMap<Position, Note>,
     inherited: Inherited,
     last_failure: Option<(Millis, Position)>,
