@@ -96,7 +96,7 @@ pub const BATCH_SIZE: usize = 4 << 20;
 /// A kind has *rows*, which describe its hosts and shards, *states* by key, and *records*. Each operation must be
 /// linearizable, and its changes durable when it returns. An operation that is dropped, or that fails with
 /// [`Unavailable`](StoreError::Unavailable), may still take effect later, but only once. After other errors it has no
-/// effect.
+/// effect. A host treats a panic of an operation as `Unavailable`.
 ///
 /// Values are [`distribute::Bytes`].
 ///

@@ -1,7 +1,6 @@
 //! An entity type behind pointers, so that the host is compiled once for all kinds.
 
 use std::any::Any;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use distribute::__companion::{as_stored, holes};
 use distribute::Node;
@@ -10,7 +9,7 @@ use distribute::message::Envelope;
 
 use crate::context::EntityContext;
 use crate::entity::{Entity, Times};
-use crate::{BoxFuture, TARGET};
+use crate::{BoxFuture, TARGET, catch_panic};
 
 /// A value of the entity type.
 pub(super) type State = Box<dyn Any + Send>;
@@ -58,14 +57,6 @@ pub(super) fn of<E: Entity>(state: &State) -> &E {
 
 pub(super) fn of_mut<E: Entity>(state: &mut State) -> &mut E {
     state.downcast_mut().expect("a host has states of one type")
-}
-
-/// Runs code of the user, and returns the message of its panic.
-pub(super) fn catch_panic<T>(code: impl FnOnce() -> T) -> Result<T, String> {
-    catch_unwind(AssertUnwindSafe(code)).map_err(|panic| {
-        let text = panic.downcast_ref::<String>().map(String::as_str).or_else(|| panic.downcast_ref().copied());
-        format!("panicked: {}", text.unwrap_or("without a message"))
-    })
 }
 
 /// Drops values of the user in a task that must survive their panics.

@@ -19,14 +19,14 @@ use tracing::{Instrument, Span};
 
 use self::saving::{Deferral, Snapshot, Unsaved, not_saved};
 use super::activations::{Access, Activation, Job, Loaded, Reply, Rest, reject};
-use super::kind::{State, catch_panic};
+use super::kind::State;
 use super::{Host, Warning};
 use crate::context::{EntityContext, RUNNING, Running};
 use crate::phase::Phase;
 use crate::protocol::Rejection;
 use crate::queue::outgoing::Outgoing;
 use crate::store::Digest;
-use crate::{BoxFuture, TARGET, lock};
+use crate::{BoxFuture, TARGET, catch_panic, lock};
 
 /// Maximum number of calls whose responses or effects wait for one save.
 const MAX_REPLIES: usize = 256;

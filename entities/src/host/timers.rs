@@ -185,12 +185,7 @@ pub(super) async fn run(host: Arc<Host>) {
         }
         tokio::select! {
             biased;
-            Some(read) = reading.join_next() => {
-                if read.is_err() {
-                    // The store has panicked.
-                    reading.spawn(sleep(RETRY_DELAY));
-                }
-            }
+            Some(_) = reading.join_next() => {}
             Some(_) = running.join_next() => while running.try_join_next().is_some() {},
             () = host.timers.changed.notified() => {}
             () = sleep(delay) => {}

@@ -1,11 +1,13 @@
 //! The list of the operations of a [`Store`], and the code that is the same for each of them.
 
+use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::task::Poll;
 
 use super::Store;
-use crate::BoxFuture;
 use crate::error::StoreError;
+use crate::{BoxFuture, catch_panic};
 
 /// Calls a macro with its own arguments, and with the name, the input and the output of each operation.
 macro_rules! with_operations {
@@ -51,6 +53,16 @@ macro_rules! boxed_operations {
 }
 pub(super) use boxed_operations;
 
+/// Turns a panic into an outage, which leaves the effect unknown. The panic would end the task that repeats the operation.
+fn without_panic<'a, T: 'a>(
+    mut operation: BoxFuture<'a, Result<T, StoreError>>,
+) -> BoxFuture<'a, Result<T, StoreError>> {
+    Box::pin(poll_fn(move |task| match catch_panic(|| operation.as_mut().poll(task)) {
+        Ok(poll) => poll,
+        Err(panic) => Poll::Ready(Err(StoreError::Unavailable(panic))),
+    }))
+}
+
 /// Forwards each method of [`Store`] from `Arc` and from [`DynStore`].
 macro_rules! forward {
     ($($name:ident($input:ty) -> $output:ty;)+) => {
@@ -68,7 +80,7 @@ macro_rules! forward {
             }
         }
 
-        /// A [`Store`] behind a pointer.
+        /// A [`Store`] behind a pointer. Its operations do not panic.
         pub(crate) trait DynStore: Send + Sync {
             $(fn $name<'a>(&'a self, kind: &'a str, input: &'a $input) -> BoxFuture<'a, Result<$output, StoreError>>;)+
 
@@ -79,7 +91,7 @@ macro_rules! forward {
 
         impl<S: Store> DynStore for S {
             $(fn $name<'a>(&'a self, kind: &'a str, input: &'a $input) -> BoxFuture<'a, Result<$output, StoreError>> {
-                Box::pin(Store::$name(self, kind, input))
+                without_panic(Box::pin(async move { Store::$name(self, kind, input).await }))
             })+
 
             fn max_write_size(&self) -> usize {
@@ -87,7 +99,7 @@ macro_rules! forward {
             }
 
             fn checkpoint(&self) -> BoxFuture<'_, Result<(), StoreError>> {
-                Box::pin(Store::checkpoint(self))
+                without_panic(Box::pin(async move { Store::checkpoint(self).await }))
             }
         }
     };

@@ -12,12 +12,12 @@ use crate::context::EntityContext;
 use crate::error::{StoreError, explain};
 use crate::host::Warning;
 use crate::host::activations::{Access, Failure, Loaded, Rest};
-use crate::host::kind::{State, catch_panic};
+use crate::host::kind::State;
 use crate::phase::Phase;
 use crate::protocol::Rejection;
 use crate::queue::outgoing::Outgoing;
 use crate::store::{TimedState, digest};
-use crate::{TARGET, lock};
+use crate::{TARGET, catch_panic, lock};
 
 /// Bounds of the time between two activations that fail.
 const MIN_BACKOFF: Duration = Duration::from_millis(100);

@@ -9,18 +9,18 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::{Invalid, Runner};
-use crate::TARGET;
 use crate::context::{AfterSave, EntityContext};
 use crate::entity::Times;
 use crate::error::{StoreError, explain};
 use crate::excess::Excess;
 use crate::host::activations::Reply;
-use crate::host::kind::{State, Value, catch_panic};
+use crate::host::kind::{State, Value};
 use crate::phase::Phase;
 use crate::protocol::Rejection;
 use crate::queue::outgoing::Outgoing;
 use crate::shards::batcher;
 use crate::store::{Cause, CheckedWrite, Digest, RecordWrite, SaveOutcome, TimedState, TimerChange, Write, digest};
+use crate::{TARGET, catch_panic};
 
 /// Upper bound for the tag and the shape of a state, in bytes.
 const MAX_HEADER_SIZE: usize = 32 << 10;

@@ -1,5 +1,7 @@
 //! Messages of entities and of a `LocalOutbox`.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime};
 
 use distribute::error::CallError;
@@ -105,6 +107,35 @@ async fn each_kind_of_method_stores_its_messages_before_a_crash() {
     let host = Member::host(&cluster, 1).await;
     assert_eq!(Inbox::of(&host.queues.consumer(NUMBERS, "a")).rest().await, [100, 200, 1, 100, 2, 300]);
     assert_eq!(senders.stats().unwrap().outbox, Some(Default::default()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn panic_of_the_store_counts_as_an_outage() {
+    strict_tokio::expect_panics("planned");
+    let selections: [fn(StoreOperation<'_>) -> bool; 5] = [
+        |operation| matches!(operation, StoreOperation::ScanRecords(_)),
+        |operation| matches!(operation, StoreOperation::RemoveRecords(_)),
+        |operation| matches!(operation, StoreOperation::SaveRecords(_)),
+        |operation| matches!(operation, StoreOperation::Load(_)),
+        |operation| matches!(operation, StoreOperation::Swap(_)),
+    ];
+    for (number, is_selected) in selections.into_iter().enumerate() {
+        let (cluster, _host, queues) = start().await;
+        let mut inbox = Inbox::of(&queues.consumer(NUMBERS, "a"));
+        let (member, senders) = host_senders(&cluster, 2).await;
+        senders.get("other").add(0).await.unwrap();
+        let has_panicked = Arc::new(AtomicBool::new(false));
+        let flag = has_panicked.clone();
+        member.store.set_faults(move |operation| {
+            assert!(!is_selected(operation) || flag.swap(true, Ordering::Relaxed), "planned");
+            None
+        });
+        for count in 1..=2 {
+            assert_eq!(senders.get("a").next().await, Ok(count), "selection {number}");
+            assert_eq!(inbox.rest().await, [count], "selection {number}");
+        }
+        assert!(has_panicked.load(Ordering::Relaxed), "selection {number}");
+    }
 }
 
 #[tokio::test(start_paused = true)]
