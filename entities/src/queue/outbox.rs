@@ -191,13 +191,14 @@ impl Machine {
     }
 
     /// Returns the writes that let the next owners of the delayed messages continue after a step of the system's clock.
+    /// A shard whose delayed records are found or committed after the step gets its write then.
     fn readings(&self, epochs: &Epochs, now: Now) -> Vec<RecordWrite> {
         let shards: BTreeSet<_> = self.forwarders.values().flat_map(Forwarder::shards_with_delays).collect();
         let write = |shard| {
             let record = records::of_reading(shard, self.clocks.reading(shard, now)?);
             Some(RecordWrite::without_state(shard, *epochs.get(&shard)?, vec![record]))
         };
-        shards.into_iter().filter_map(write).collect()
+        shards.into_iter().filter(|shard| self.clocks.has_unsaved_step(*shard)).filter_map(write).collect()
     }
 
     fn is_empty(&self) -> bool {
@@ -206,11 +207,11 @@ impl Machine {
 
     /// Returns whether each remaining message waits after a failure or a refusal.
     fn is_flushed(&self) -> bool {
-        self.forwarders.values().all(|forwarder| forwarder.has_failed() || forwarder.is_blocked())
+        self.forwarders.values().all(|forwarder| forwarder.has_failed() || forwarder.holds_back_all())
     }
 
-    fn is_blocked(&self, section: &SectionKey) -> bool {
-        self.forwarders.get(section).is_some_and(Forwarder::is_blocked)
+    fn holds_back_all(&self, section: &SectionKey) -> bool {
+        self.forwarders.get(section).is_some_and(Forwarder::holds_back_all)
     }
 
     fn refused(&self) -> Vec<RefusedMessage> {

@@ -33,6 +33,8 @@ struct Clock {
     series: u64,
     /// Is added to the steady clock, with wrapping.
     offset: Millis,
+    /// Whether the store has no reading from after the last step of the system's clock.
+    has_unsaved_step: bool,
 }
 
 impl Clock {
@@ -68,13 +70,30 @@ impl Clocks {
                 tracing::debug!(target: TARGET, shard, series, time, "outbox continues the clock of delayed messages");
             }
             let (series, time) = continued.unwrap_or((epoch, now.steady));
-            self.0.insert(shard, Clock { epoch, series, offset: time.wrapping_sub(now.steady) });
+            let offset = time.wrapping_sub(now.steady);
+            self.0.insert(shard, Clock { epoch, series, offset, has_unsaved_step: false });
         }
     }
 
     pub(super) fn reading(&self, shard: u16, now: Now) -> Option<Reading> {
         let clock = self.0.get(&shard)?;
         Some(Reading { series: clock.series, time: clock.time(now), system: now.system })
+    }
+
+    pub(super) fn on_step(&mut self) {
+        for clock in self.0.values_mut() {
+            clock.has_unsaved_step = true;
+        }
+    }
+
+    pub(super) fn has_unsaved_step(&self, shard: u16) -> bool {
+        self.0.get(&shard).is_some_and(|clock| clock.has_unsaved_step)
+    }
+
+    pub(super) fn on_step_saved(&mut self, shard: u16) {
+        if let Some(clock) = self.0.get_mut(&shard) {
+            clock.has_unsaved_step = false;
+        }
     }
 
     /// Returns the time until a message is due. Only the system's clock knows that for the record of an earlier series.
@@ -87,11 +106,12 @@ impl Clocks {
     }
 
     /// Returns whether the clock of a shard has the series of a record, and has not reached its time.
-    pub(super) fn is_before(&self, shard: u16, record: &Record, now: Now) -> bool {
+    pub(super) fn has_not_reached(&self, shard: u16, record: &Record, now: Now) -> bool {
         let pair = self.0.get(&shard).zip(records::stamp(record));
         pair.is_some_and(|(clock, stamp)| clock.series == stamp.series && clock.time(now) < stamp.due)
     }
 
+    /// Returns whether a message of any series has some of its delay left.
     pub(super) fn is_early(&self, waiting: &Waiting, now: Now) -> bool {
         self.remaining(waiting, now) > 0
     }
@@ -128,11 +148,17 @@ impl Findings {
     }
 }
 
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Sent {
+    series: u64,
+    /// A record of a release before 0.1.5 has none.
+    time: Option<Millis>,
+}
+
 /// The findings in one shard.
 #[derive(Default)]
 struct Found {
-    /// The last series with a message, and the time of its last send.
-    last_send: Option<(u64, Option<Millis>)>,
+    last_send: Option<Sent>,
     /// The last series with a delayed message.
     delayed_series: Option<u64>,
     last_reading: Option<Reading>,
@@ -146,7 +172,7 @@ impl Found {
         let delay = records::delay(record);
         let length = delay.map_or(0, |delay| delay.length);
         let sent = records::stamp(record).map(|stamp| stamp.due.saturating_sub(length));
-        self.last_send = self.last_send.max(Some((series, sent)));
+        self.last_send = self.last_send.max(Some(Sent { series, time: sent }));
         if let Some((time, delay)) = sent.zip(delay) {
             self.delayed_series = self.delayed_series.max(Some(series));
             self.add_reading(Reading { series, time, system: delay.start });
@@ -169,14 +195,14 @@ impl Found {
 
     /// Returns the reading from which the series continues, if it does.
     fn needed_reading(&self) -> Option<Reading> {
-        let (series, _) = self.last_send?;
+        let series = self.last_send?.series;
         self.last_reading.filter(|reading| reading.series == series && self.delayed_series == Some(series))
     }
 
     /// Returns the series and its present time.
     fn continuation(&self, system: Millis) -> Option<(u64, Millis)> {
         let reading = self.needed_reading()?;
-        let (series, sent) = self.last_send?;
+        let Sent { series, time: sent } = self.last_send?;
         let by_system = reading.time.saturating_add(system.saturating_sub(reading.system));
         // The sequences of two owners have no order, so the time must rise.
         Some((series, by_system.max(sent?.saturating_add(1))))

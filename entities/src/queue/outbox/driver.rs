@@ -31,7 +31,7 @@ use crate::store::{DynStore, Record, RecordRemoval, RecordScan};
 const STORE_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(crate) struct Outbox {
-    /// Receivers learn when a forwarder must be started or woken, and when one pauses, is blocked or ends.
+    /// Receivers learn when a forwarder must be started or woken, and when one pauses, waits or ends.
     machine: watch::Sender<Machine>,
     store: Arc<dyn DynStore>,
     kind: &'static str,
@@ -218,7 +218,7 @@ impl Task {
                 Input::Woken
             }
             Output::Wait(until) => {
-                let _ = timeout_at(until.into(), outbox.until(|machine| !machine.is_blocked(section))).await;
+                let _ = timeout_at(until.into(), outbox.until(|machine| !machine.holds_back_all(section))).await;
                 Input::Woken
             }
             Output::End => return None,

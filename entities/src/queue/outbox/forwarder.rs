@@ -40,7 +40,7 @@ pub(super) enum Output {
     Remove(Vec<RecordRemoval>),
     /// Wait for this time. [`Input::Woken`] must follow.
     Pause(Duration),
-    /// Wait until this time, or until the forwarder is no longer blocked. [`Input::Woken`] must follow.
+    /// Wait until this time, or until a record is no longer held back. [`Input::Woken`] must follow.
     Wait(Instant),
     /// The section has no more records.
     End,
@@ -130,13 +130,13 @@ impl Forwarder {
     }
 
     /// Returns whether all records are held back. That also holds during their retries.
-    pub(super) fn is_blocked(&self) -> bool {
+    pub(super) fn holds_back_all(&self) -> bool {
         self.reader.is_exhausted()
     }
 
     /// Returns whether its task may not notice a new record.
     pub(super) fn is_asleep(&self) -> bool {
-        self.is_new() || self.is_blocked()
+        self.is_new() || self.holds_back_all()
     }
 
     pub(super) fn has_failed(&self) -> bool {
@@ -247,10 +247,10 @@ impl Forwarder {
         self.retry_or_read(&Refusal::ALL, context)
     }
 
-    /// Continues a round in which these refusals have not had their turn.
-    fn retry_or_read(&mut self, refusals: &[Refusal], context: &Context<'_>) -> Step {
+    /// Continues a round with the retries of the remaining kinds of refusals, and then with the next batch.
+    fn retry_or_read(&mut self, remaining: &[Refusal], context: &Context<'_>) -> Step {
         let now = context.situation.now.instant;
-        for &refusal in refusals {
+        for &refusal in remaining {
             if let Some(message) = self.refusals.start_retry(refusal, now) {
                 tracing::debug!(target: TARGET, section = %context.section, key = ?message.key, "outbox retries a refused message");
                 let scan = message.scan();
@@ -393,10 +393,11 @@ impl Forwarder {
     fn on_retry_failed(&mut self, retry: Retry, error: QueueError, context: &Context<'_>) -> Result<Step, QueueError> {
         if error == retry.message.error {
             self.failure = None;
-        } else if Refusal::of(&error).is_some() {
+        } else if Refusal::of(&error).is_some() || matches!(error, QueueError::TooManyDelayed(_)) {
             // The next batch records the new reason.
             self.unblock(&retry.message);
         } else {
+            // The retry stays due, so no batch is read until the section responds.
             return Err(error);
         }
         Ok(self.end_retry(retry.refusal, context))
@@ -405,7 +406,7 @@ impl Forwarder {
     /// A message that is not due holds up no other one, so its key is not held back.
     fn keep_early(&mut self, error: QueueError, context: &Context<'_>) {
         tracing::debug!(target: TARGET, section = %context.section, error = explain(&error), "outbox keeps the messages that are not due");
-        self.reader.omit_early_until(context.situation.now.instant + RELEASE_TIME);
+        self.reader.omit_early_for(RELEASE_TIME, context.situation.now);
         self.delays.set_error(Some(error));
         self.failure = None;
     }

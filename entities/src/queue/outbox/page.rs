@@ -69,9 +69,12 @@ impl Selection {
     }
 
     /// Continues with the delayed messages that may be due although they follow an early one, because they have other clocks.
-    fn pass_early(&self, early: &Record, mut shards: Vec<u16>, now: Now, context: &Context<'_>) -> (Stage, RecordScan) {
-        shards.retain(|shard| !context.clocks.is_before(*shard, early, now));
-        let is_of_earlier_series = shards.contains(&early.shard);
+    ///
+    /// If the early one is due at 50, a shard whose clock shows 20 is done. One whose clock shows 90 may have a message for 70.
+    fn skip_early(&self, early: &Record, mut shards: Vec<u16>, now: Now, context: &Context<'_>) -> (Stage, RecordScan) {
+        shards.retain(|shard| !context.clocks.has_not_reached(*shard, early, now));
+        // The clock of its own shard has not reached it, unless that clock belongs to a later series.
+        let is_of_earlier_series = !context.clocks.has_not_reached(early.shard, early, now);
         let start = if is_of_earlier_series { end_of_series(early) } else { after(early) };
         let scan = RecordScan { shards: shards.clone(), ..self.scan(DELAYED_PREFIX, &start, context) };
         (Stage::Delayed { shards }, scan)
@@ -79,7 +82,7 @@ impl Selection {
 
     fn complete(&self, mut records: Vec<Stored>, context: &Context<'_>) -> Progress {
         if let Delayed::DueAt(now) = self.delayed {
-            records.retain(|stored| !context.clocks.is_before(stored.record().shard, stored.record(), now));
+            records.retain(|stored| !context.clocks.has_not_reached(stored.record().shard, stored.record(), now));
         }
         Progress::Complete(records)
     }
@@ -103,7 +106,7 @@ impl Page {
         let Self { selection, stage } = self;
         let (stage, scan) = match stage {
             Stage::Delayed { shards } => match selection.first_early(&found, context) {
-                Some((0, now)) => selection.pass_early(found[0].record(), shards, now, context),
+                Some((0, now)) => selection.skip_early(found[0].record(), shards, now, context),
                 first_early => {
                     found.truncate(first_early.map_or(usize::MAX, |(index, _)| index));
                     (Stage::Plain { delayed: found }, selection.scan(PREFIX, &selection.start, context))

@@ -3,10 +3,11 @@
 //! Saves commit out of order, so each read starts at the first record. A cursor only passes the records of keys that are held
 //! back, and returns for each record that is added before it.
 
-use std::collections::BTreeSet;
-use std::time::Instant;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
 
 use super::Context;
+use super::clocks::Now;
 use super::pace::Limits;
 use super::page::{Delayed, Page, Progress, Selection};
 use super::records::{Stored, Waiting, after, is_delayed, order};
@@ -19,16 +20,24 @@ use crate::store::{Record, RecordScan};
 pub(super) struct Reader {
     /// The shards that it reads.
     epochs: Epochs,
-    /// All records with a lower [`order`] are held back.
+    /// All records with a lower [`order`] are held back, or belong to the [`Omission`].
     cursor: String,
     news: News,
+    /// For each shard, the lowest [`order`] of the delayed records that were added since the start of the last page.
+    unread_delayed: BTreeMap<u16, String>,
     has_delayed: bool,
     /// Shards that wait until the others have had a turn. Names start with the series, so some shards would always be first.
     served: BTreeSet<u16>,
     /// The same before the last read.
     served_before: BTreeSet<u16>,
-    /// Present while only due messages are read, because the queue has no space for delayed ones.
-    omits_early_until: Option<Instant>,
+    omission: Option<Omission>,
+}
+
+/// A time in which only due messages are read, because the queue has no space for delayed ones.
+struct Omission {
+    until: Instant,
+    /// Pages have the messages that were due then. It stays while the cursor is in use, which may have passed the other ones.
+    due_at: Now,
 }
 
 /// The records that were added or freed since the start of the last page.
@@ -44,7 +53,7 @@ enum News {
 
 /// A read that waits for a scan.
 pub(super) struct Read {
-    batch: Limits,
+    batch_limits: Limits,
     page: Page,
 }
 
@@ -90,10 +99,19 @@ impl Reader {
     }
 
     pub(super) fn on_added(&mut self, record: &Record) {
-        self.has_delayed |= is_delayed(record);
+        if is_delayed(record) {
+            self.has_delayed = true;
+            if !self.follows_unread_delayed(record) {
+                self.unread_delayed.insert(record.shard, order(record).to_owned());
+            }
+        }
         if self.first_unread().is_none_or(|unread| order(record) < unread) {
             self.news = News::From(order(record).to_owned());
         }
+    }
+
+    fn follows_unread_delayed(&self, record: &Record) -> bool {
+        self.unread_delayed.get(&record.shard).is_some_and(|unread| unread.as_str() < order(record))
     }
 
     /// Lets the next page start at the first record.
@@ -102,61 +120,67 @@ impl Reader {
     }
 
     pub(super) fn omits_early_until(&self) -> Option<Instant> {
-        self.omits_early_until
+        self.omission.as_ref().map(|omission| omission.until)
     }
 
-    pub(super) fn omit_early_until(&mut self, until: Instant) {
-        self.omits_early_until = Some(until);
+    pub(super) fn omit_early_for(&mut self, time: Duration, now: Now) {
+        self.omission = Some(Omission { until: now.instant + time, due_at: now });
     }
 
     /// Returns true when the time without early messages has ended.
     pub(super) fn include_early_if_due(&mut self, now: Instant) -> bool {
-        let is_due = self.omits_early_until.take_if(|until| *until <= now).is_some();
+        let is_due = self.omission.take_if(|omission| omission.until <= now).is_some();
         if is_due {
             self.rewind();
         }
         is_due
     }
 
-    pub(super) fn start(&mut self, batch: Limits, refusals: &Refusals, context: &Context<'_>) -> (Read, RecordScan) {
+    pub(super) fn start(&mut self, limits: Limits, refusals: &Refusals, context: &Context<'_>) -> (Read, RecordScan) {
         self.served_before.clone_from(&self.served);
-        self.start_page(batch, batch, refusals, context)
+        self.start_read(limits, refusals, context)
     }
 
     /// Reads a batch in place of the last one, from the shards whose turn that was.
     pub(super) fn start_again(
         &mut self,
-        batch: Limits,
-        refusals: &Refusals,
-        context: &Context<'_>,
-    ) -> (Read, RecordScan) {
-        self.served.clone_from(&self.served_before);
-        self.start_page(batch, batch, refusals, context)
-    }
-
-    fn start_page(
-        &mut self,
-        batch: Limits,
         limits: Limits,
         refusals: &Refusals,
         context: &Context<'_>,
     ) -> (Read, RecordScan) {
+        self.served.clone_from(&self.served_before);
+        self.start_read(limits, refusals, context)
+    }
+
+    fn start_read(&mut self, limits: Limits, refusals: &Refusals, context: &Context<'_>) -> (Read, RecordScan) {
+        if self.omission.is_some() {
+            // An omitted message may have become due.
+            self.rewind();
+        }
+        let (page, scan) = self.start_page(limits, refusals, context);
+        (Read { batch_limits: limits, page }, scan)
+    }
+
+    fn start_page(&mut self, limits: Limits, refusals: &Refusals, context: &Context<'_>) -> (Page, RecordScan) {
         if let News::From(unread) = &mut self.news {
             self.cursor = std::mem::take(&mut self.cursor).min(std::mem::take(unread));
             self.news = News::None;
+        }
+        self.unread_delayed.clear();
+        if let Some(omission) = self.omission.as_mut().filter(|_| self.cursor.is_empty()) {
+            omission.due_at = context.situation.now;
         }
         // The cursor applies to all shards.
         if !refusals.is_empty() {
             self.served.clear();
         }
         let shards = self.epochs.keys().copied().filter(|shard| !self.served.contains(shard)).collect();
-        let delayed = match self.omits_early_until {
+        let delayed = match &self.omission {
             _ if !self.has_delayed => Delayed::None,
-            Some(_) => Delayed::DueAt(context.situation.now),
+            Some(omission) => Delayed::DueAt(omission.due_at),
             None => Delayed::All,
         };
-        let (page, scan) = Page::start(Selection { shards, start: self.cursor.clone(), limits, delayed }, context);
-        (Read { batch, page }, scan)
+        Page::start(Selection { shards, start: self.cursor.clone(), limits, delayed }, context)
     }
 
     pub(super) fn on_scanned(
@@ -166,26 +190,38 @@ impl Reader {
         refusals: &Refusals,
         context: &Context<'_>,
     ) -> Next {
-        let Read { batch, page } = read;
-        let limits = page.limits();
-        let records = match page.on_scanned(found, context) {
-            Progress::Scan(page, scan) => return Next::Scan(Read { batch, page }, scan),
+        let Read { batch_limits, page } = read;
+        let mut page_limits = page.limits();
+        let mut records = match page.on_scanned(found, context) {
+            Progress::Scan(page, scan) => return Next::Scan(Read { batch_limits, page }, scan),
             Progress::Complete(records) => records,
         };
-        let has_omitted_shards = self.take_turns(&records, limits);
-        let next_limits = if records.is_empty() {
-            if !has_omitted_shards {
-                return Next::Nothing;
+        self.remove_overtakers(&mut records);
+        let has_omitted_shards = self.take_turns(&records, page_limits);
+        if records.is_empty() && !has_omitted_shards {
+            return Next::Nothing;
+        }
+        if !records.is_empty() {
+            if let Some(next) = self.select(records, batch_limits, refusals) {
+                return next;
             }
-            limits
-        } else if let Some(next) = self.select(records, batch, refusals) {
-            return next;
-        } else {
             // Many further records may be held back.
-            Limits::largest(context.situation.max_request_size)
-        };
-        let (read, scan) = self.start_page(batch, next_limits, refusals, context);
-        Next::Scan(read, scan)
+            page_limits = Limits::largest(context.situation.max_request_size);
+        }
+        let (page, scan) = self.start_page(page_limits, refusals, context);
+        Next::Scan(Read { batch_limits, page }, scan)
+    }
+
+    /// Ends the records of a shard before a plain message that would pass a delayed one. That was saved after the scan of its sort.
+    fn remove_overtakers(&self, records: &mut Vec<Stored>) {
+        let mut ended = BTreeSet::new();
+        records.retain(|stored| {
+            let record = stored.record();
+            if !is_delayed(record) && self.follows_unread_delayed(record) {
+                ended.insert(record.shard);
+            }
+            !ended.contains(&record.shard)
+        });
     }
 
     /// Lets the shards of a full page wait for the others. Returns whether the page has omitted shards that may now follow.

@@ -1,5 +1,7 @@
 //! The promises of an outbox against a model: two hosts, their store, and the sections of one queue.
 
+mod cases;
+
 use std::time::Instant;
 
 use distribute::error::CallError;
@@ -87,7 +89,9 @@ struct Model {
     fault_interval: u32,
     is_down: bool,
     is_slow: bool,
+    has_slow_scans: bool,
     full_key: Option<Key>,
+    refused_key: Option<Key>,
     lacks_space_for_delays: bool,
     /// Thirds of the time for which that holds.
     crowding: u8,
@@ -123,7 +127,9 @@ impl Model {
             fault_interval: 8,
             is_down: false,
             is_slow: false,
+            has_slow_scans: false,
             full_key: None,
+            refused_key: None,
             lacks_space_for_delays: false,
             crowding: (seed % 4) as u8,
         };
@@ -190,6 +196,11 @@ impl Model {
     }
 
     fn move_shard(&mut self, shard: u16) {
+        let owner = self.random.usize(..2);
+        self.move_shard_to(shard, owner);
+    }
+
+    fn move_shard_to(&mut self, shard: u16, owner: usize) {
         let epoch = self.epochs.entry(shard).or_default();
         *epoch += 1;
         for host in &mut self.hosts {
@@ -197,7 +208,7 @@ impl Model {
             host.scanned.remove(&shard);
             host.machine.keep_shards(&host.scanned);
         }
-        self.hosts[self.random.usize(..2)].epochs.insert(shard, *epoch);
+        self.hosts[owner].epochs.insert(shard, *epoch);
     }
 
     fn restart(&mut self, host: usize) {
@@ -234,29 +245,40 @@ impl Model {
         self.hosts[host].scanned = epochs;
     }
 
-    /// The promise covers only a step that the owners have saved.
+    /// The promise covers only a step that the owners have saved. They may get their records after they have noticed it.
     fn step_clock(&mut self) {
+        (0..2).for_each(|host| self.resume(host, &self.hosts[host].epochs.clone()));
+        self.system_offset = self.random.u64(998 * HOUR..1002 * HOUR);
+        self.hosts.iter_mut().for_each(|host| host.machine.clocks.on_step());
+        (0..2).for_each(|host| self.save_readings(host));
         Vec::from_iter(self.saves.keys().copied()).into_iter().for_each(|sender| self.end_save(sender));
         (0..2).for_each(|host| self.scan_gained_shards(host));
-        self.system_offset = self.random.u64(998 * HOUR..1002 * HOUR);
-        for host in 0..2 {
-            let writes = self.hosts[host].machine.readings(&self.hosts[host].epochs, self.now(host));
-            let records = writes.into_iter().flat_map(|write| write.records);
-            self.store.extend(records.map(|record| (record.name.clone(), record)));
+        (0..2).for_each(|host| self.save_readings(host));
+    }
+
+    fn save_readings(&mut self, host: usize) {
+        let writes = self.hosts[host].machine.readings(&self.hosts[host].epochs, self.now(host));
+        for record in writes.into_iter().flat_map(|write| write.records) {
+            self.hosts[host].machine.clocks.on_step_saved(record.shard);
+            self.store.insert(record.name.clone(), record);
         }
     }
 
-    fn start_save(&mut self, sender: u16) {
+    fn start_random_save(&mut self, sender: u16) {
+        let key = self.random.choice(keys()).unwrap();
+        let delay = self.random.choice([0, 0, 50, 30_000, 100_000]).unwrap();
+        self.start_save(sender, key, delay);
+    }
+
+    fn start_save(&mut self, sender: u16, key: Key, delay: Millis) {
         let shard = sender % SHARDS;
         let host = usize::from(self.hosts[1].epochs.contains_key(&shard));
         let epoch = self.epochs[&shard];
         self.resume(host, &[(shard, epoch)].into());
 
-        let key = self.random.choice(keys()).unwrap();
         let (section, mut item) = Item::encode(&Queue::new("q"), &key, &0_u8, None).unwrap();
         let id = self.id();
         item.id = id;
-        let delay = self.random.choice([0, 0, 50, 30_000, 100_000]).unwrap();
         let reading = self.hosts[host].machine.clocks.reading(shard, self.now(host)).unwrap();
         let records =
             Outgoing::one(section, item, Duration::from_millis(delay)).into_records(shard, reading, self.number());
@@ -295,8 +317,11 @@ impl Model {
                     output => Progress::Requested(output),
                 }
             }
-            Progress::Requested(Output::Wait(until)) if now.instant < until && machine.is_blocked(&section) => progress,
+            Progress::Requested(Output::Wait(until)) if now.instant < until && machine.holds_back_all(&section) => {
+                progress
+            }
             Progress::Requested(Output::Ask { .. }) if self.is_slow && self.random.u8(..60) > 0 => progress,
+            Progress::Requested(Output::Scan(_)) if self.has_slow_scans && self.random.u8(..20) > 0 => progress,
             Progress::Requested(output) => Progress::Performed(self.perform(host, task, output)),
         };
         self.hosts[host].tasks.insert(section, (task, progress));
@@ -336,6 +361,9 @@ impl Model {
         released.into_iter().for_each(|hold| self.release(hold));
         if items.iter().any(|item| Some(&item.key) == self.full_key.as_ref()) {
             return Err(QueueError::Full { queue: "q".to_owned(), slowest: None });
+        }
+        if items.iter().any(|item| Some(&item.key) == self.refused_key.as_ref()) {
+            return Err(QueueError::Unsupported);
         }
         if self.lacks_space_for_delays && !delays.is_empty() {
             return Err(QueueError::TooManyDelayed("q".to_owned()));
@@ -383,8 +411,10 @@ impl Model {
             28..50 => self.scan_gained_shards(host),
             50..70 => self.idle(10_000),
             70..170 if self.saves.contains_key(&sender) => self.end_save(sender),
-            70..170 => self.start_save(sender),
+            70..170 => self.start_random_save(sender),
             170..173 => self.is_slow = self.random.bool(),
+            173..176 => self.has_slow_scans = self.random.u8(..3) == 0,
+            176..179 => self.refused_key = self.random.choice(keys()).filter(|_| self.random.u8(..3) == 0),
             _ => self.run_task(host),
         }
     }
@@ -394,7 +424,9 @@ impl Model {
         self.fault_interval = u32::MAX;
         self.is_down = false;
         self.is_slow = false;
+        self.has_slow_scans = false;
         self.full_key = None;
+        self.refused_key = None;
         self.lacks_space_for_delays = false;
         (0..2).for_each(|host| self.scan_gained_shards(host));
         for _ in 0..10_000 {

@@ -119,23 +119,28 @@ impl Outbox {
 
     pub(super) async fn save_steps(&self) -> Infallible {
         let mut steps = Steps::new(self.clock);
-        let mut is_unsaved = false;
         loop {
             sleep(Duration::from_millis(MIN_STEP)).await;
-            is_unsaved |= steps.take();
-            if is_unsaved {
-                is_unsaved = self.save_readings().await.is_err_and(|error| !error.is_permanent());
+            if steps.take() {
+                self.machine.send_modify(|machine| machine.clocks.on_step());
             }
+            self.save_readings().await;
         }
     }
 
-    async fn save_readings(&self) -> Result<(), StoreError> {
+    async fn save_readings(&self) {
         let epochs = self.epochs.borrow().clone();
         let writes = self.machine.borrow().readings(&epochs, self.now());
-        if !writes.is_empty() {
-            tracing::debug!(target: TARGET, kind = self.kind, shards = writes.len(), "outbox saves a step of the clock");
-            within(STORE_TIMEOUT, self.store.save_with_records(self.kind, &writes)).await?;
+        if writes.is_empty() {
+            return;
         }
-        Ok(())
+        tracing::debug!(target: TARGET, kind = self.kind, shards = writes.len(), "outbox saves a step of the clock");
+        let result = within(STORE_TIMEOUT, self.store.save_with_records(self.kind, &writes)).await;
+        if result.is_err_and(|error| !error.is_permanent()) {
+            return;
+        }
+        for record in writes.iter().flat_map(|write| &write.records) {
+            self.machine.send_modify(|machine| machine.clocks.on_step_saved(record.shard));
+        }
     }
 }
