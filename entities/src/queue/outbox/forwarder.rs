@@ -166,11 +166,11 @@ impl Forwarder {
     }
 
     pub(super) fn on_found(&mut self, record: &Record) {
-        self.reader.on_added(record);
+        self.reader.on_added(record, &self.refusals);
     }
 
     pub(super) fn on_added(&mut self, record: &Record) {
-        self.reader.on_added(record);
+        self.reader.on_added(record, &self.refusals);
         self.sizes.add(record);
     }
 
@@ -208,6 +208,10 @@ impl Forwarder {
             (State::Resuming(_), Input::Done(Err(error))) if !error.is_permanent() => Err(error),
             (State::Resuming(epochs), Input::Done(_)) => Ok(self.on_resumed(epochs, context)),
             (State::Fetching(retry), Input::Scanned(page)) => Ok(self.on_fetched(retry, page?, context)),
+            // The next owner of a shard may have saved records of a sort that this read does not expect.
+            (State::Reading { .. }, Input::Scanned(_)) if self.has_other_shards(context) => {
+                Ok(self.start_round(context))
+            }
             (State::Reading { read, is_prepared }, Input::Scanned(page)) => {
                 self.on_page(read, page?, is_prepared, context)
             }
@@ -231,9 +235,13 @@ impl Forwarder {
         }
     }
 
+    fn has_other_shards(&self, context: &Context<'_>) -> bool {
+        context.situation.epochs != self.reader.epochs()
+    }
+
     fn start_round(&mut self, context: &Context<'_>) -> Step {
-        let epochs = context.situation.epochs;
-        if epochs != self.reader.epochs() {
+        if self.has_other_shards(context) {
+            let epochs = context.situation.epochs;
             return (State::Resuming(epochs.clone()), Output::Resume(epochs.clone()));
         }
         self.retry_or_read(&Refusal::ALL, context)
@@ -432,7 +440,7 @@ impl Forwarder {
     /// Continues after a read that has found no batch.
     fn end_or_wait(&mut self, context: &Context<'_>) -> Step {
         // A read with the former shards has passed the records of the new ones.
-        if self.reader.has_unread() || context.situation.epochs != self.reader.epochs() {
+        if self.reader.has_unread() || self.has_other_shards(context) {
             return self.start_round(context);
         }
         if let Some(id) = self.hold.take_released() {

@@ -50,7 +50,11 @@ enum Stage {
 
 pub(super) enum Progress {
     Scan(Page, RecordScan),
-    Complete(Vec<Stored>),
+    Complete {
+        records: Vec<Stored>,
+        /// Whether a scan has found further records, which must wait for another page.
+        is_cut: bool,
+    },
 }
 
 impl Selection {
@@ -80,11 +84,24 @@ impl Selection {
         (Stage::Delayed { shards }, scan)
     }
 
-    fn complete(&self, mut records: Vec<Stored>, context: &Context<'_>) -> Progress {
+    /// Merges the scans. Each may have ended before further records, so only those below `end` are complete.
+    fn complete(
+        &self,
+        plain: Vec<Stored>,
+        delayed: Vec<Stored>,
+        end: Option<String>,
+        context: &Context<'_>,
+    ) -> Progress {
+        let mut records = plain;
+        records.extend(delayed);
+        let found = records.len();
+        records.retain(|stored| Some(order(stored.record())) < end.as_deref());
+        let is_cut = records.len() < found;
+        records.sort_by(|one, other| order(one.record()).cmp(order(other.record())));
         if let Delayed::DueAt(now) = self.delayed {
             records.retain(|stored| !context.clocks.has_not_reached(stored.record().shard, stored.record(), now));
         }
-        Progress::Complete(records)
+        Progress::Complete { records, is_cut }
     }
 }
 
@@ -113,16 +130,15 @@ impl Page {
                 }
             },
             Stage::Plain { delayed } => match (end_of(&found), end_of(&delayed)) {
-                (_, None) => return selection.complete(found, context),
                 (Some(end_of_plain), Some(end)) if end_of_plain < end => {
                     let scan = RecordScan { limit: 1, ..selection.scan(PREFIX, &end_of_plain, context) };
                     (Stage::BeyondPlain { delayed, plain: found }, scan)
                 }
-                (_, end) => return selection.complete(merge(found, delayed, end), context),
+                (end, None) | (_, end) => return selection.complete(found, delayed, end, context),
             },
             Stage::BeyondPlain { delayed, plain } => {
                 let end = end_of(if found.is_empty() { &delayed } else { &plain });
-                return selection.complete(merge(plain, delayed, end), context);
+                return selection.complete(plain, delayed, end, context);
             }
         };
         Progress::Scan(Self { selection, stage }, scan)
@@ -132,12 +148,4 @@ impl Page {
 /// Returns the lowest [`order`] after the records of a scan.
 fn end_of(records: &[Stored]) -> Option<String> {
     records.last().map(|stored| after(stored.record()))
-}
-
-/// Each scan may have ended before further records, so only those below `end` are complete.
-fn merge(mut records: Vec<Stored>, delayed: Vec<Stored>, end: Option<String>) -> Vec<Stored> {
-    records.extend(delayed);
-    records.retain(|stored| Some(order(stored.record())) < end.as_deref());
-    records.sort_by(|one, other| order(one.record()).cmp(order(other.record())));
-    records
 }

@@ -10,7 +10,7 @@ use super::Context;
 use super::clocks::Now;
 use super::pace::Limits;
 use super::page::{Delayed, Page, Progress, Selection};
-use super::records::{Stored, Waiting, after, is_delayed, order};
+use super::records::{Stored, Waiting, after, is_delayed, key, order};
 use super::refusals::Refusals;
 use crate::error::StoreError;
 use crate::shards::Epochs;
@@ -37,6 +37,7 @@ pub(super) struct Reader {
 struct Omission {
     until: Instant,
     /// Pages have the messages that were due then. It stays while the cursor is in use, which may have passed the other ones.
+    /// A message that is sent during such a read may thus wait for the end of the omission.
     due_at: Now,
 }
 
@@ -98,14 +99,16 @@ impl Reader {
         self.has_delayed
     }
 
-    pub(super) fn on_added(&mut self, record: &Record) {
+    /// A record that is held back needs no read, because each key that is freed [rewinds](Self::rewind) the reader.
+    pub(super) fn on_added(&mut self, record: &Record, refusals: &Refusals) {
         if is_delayed(record) {
             self.has_delayed = true;
             if !self.follows_unread_delayed(record) {
                 self.unread_delayed.insert(record.shard, order(record).to_owned());
             }
         }
-        if self.first_unread().is_none_or(|unread| order(record) < unread) {
+        let is_held_back = !refusals.is_empty() && key(record).is_some_and(|key| refusals.holds_back(&key));
+        if !is_held_back && self.first_unread().is_none_or(|unread| order(record) < unread) {
             self.news = News::From(order(record).to_owned());
         }
     }
@@ -192,12 +195,12 @@ impl Reader {
     ) -> Next {
         let Read { batch_limits, page } = read;
         let mut page_limits = page.limits();
-        let mut records = match page.on_scanned(found, context) {
+        let (mut records, is_cut) = match page.on_scanned(found, context) {
             Progress::Scan(page, scan) => return Next::Scan(Read { batch_limits, page }, scan),
-            Progress::Complete(records) => records,
+            Progress::Complete { records, is_cut } => (records, is_cut),
         };
         self.remove_overtakers(&mut records);
-        let has_omitted_shards = self.take_turns(&records, page_limits);
+        let has_omitted_shards = self.take_turns(&records, page_limits, is_cut);
         if records.is_empty() && !has_omitted_shards {
             return Next::Nothing;
         }
@@ -224,10 +227,11 @@ impl Reader {
         });
     }
 
-    /// Lets the shards of a full page wait for the others. Returns whether the page has omitted shards that may now follow.
-    fn take_turns(&mut self, records: &[Stored], limits: Limits) -> bool {
+    /// Lets the shards of a full or cut page wait for the others. Returns whether the page has omitted shards that may now follow.
+    fn take_turns(&mut self, records: &[Stored], limits: Limits, is_cut: bool) -> bool {
         let size: usize = records.iter().map(|stored| stored.record().value.len()).sum();
-        if records.len() >= limits.len || size >= limits.size {
+        let is_full = records.len() >= limits.len || size >= limits.size;
+        if is_full || (is_cut && !records.is_empty()) {
             self.served.extend(records.iter().map(|stored| stored.record().shard));
             return false;
         }

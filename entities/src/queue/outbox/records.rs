@@ -3,6 +3,7 @@
 //! Such a name has a prefix, the section, and the *order*: the [`Stamp`], an index and the shard.
 
 use crate::error::StoreError;
+use crate::key::Key;
 use crate::queue::item::Item;
 use crate::queue::name::SectionKey;
 use crate::queue::outgoing::{DELAYED_PREFIX, Stamp};
@@ -58,6 +59,11 @@ pub(super) fn is_delayed(record: &Record) -> bool {
 /// Returns `None` also for a damaged record.
 pub(super) fn delay(record: &Record) -> Option<Delay> {
     if is_delayed(record) { content(record).ok()?.1 } else { None }
+}
+
+/// Returns `None` for a damaged record.
+pub(super) fn key(record: &Record) -> Option<Key> {
+    content(record).ok().map(|(item, _)| item.key)
 }
 
 pub(super) fn section(record: &Record) -> Option<SectionKey> {

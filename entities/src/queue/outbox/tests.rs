@@ -87,6 +87,8 @@ struct Model {
     holds: Vec<(HoldId, MessageId)>,
     /// One of this many operations fails.
     fault_interval: u32,
+    /// Each input has one of these limits.
+    request_sizes: &'static [usize],
     is_down: bool,
     is_slow: bool,
     has_slow_scans: bool,
@@ -125,6 +127,7 @@ impl Model {
             arrivals: BTreeMap::new(),
             holds: Vec::new(),
             fault_interval: 8,
+            request_sizes: &[1, 2000, usize::MAX],
             is_down: false,
             is_slow: false,
             has_slow_scans: false,
@@ -310,7 +313,7 @@ impl Model {
         let Host { machine, epochs, .. } = &mut self.hosts[host];
         let progress = match progress {
             Progress::Performed(input) => {
-                let max_request_size = self.random.choice([1, 2000, usize::MAX]).unwrap();
+                let max_request_size = *self.random.choice(self.request_sizes).unwrap();
                 match machine.handle(&section, input, Situation { now, epochs, max_request_size }).0 {
                     Output::End => return,
                     Output::Pause(_) => Progress::Performed(Input::Woken),

@@ -28,23 +28,39 @@ impl Model {
         (0..200).for_each(|_| self.run_task(0));
     }
 
-    fn awaits_scan(&self) -> bool {
-        self.hosts[0].tasks.values().any(|(_, progress)| matches!(progress, Progress::Requested(Output::Scan(_))))
+    fn run_until_scan(&mut self) {
+        while !self.hosts[0].tasks.values().any(|(_, task)| matches!(task, Progress::Requested(Output::Scan(_)))) {
+            self.run_task(0);
+        }
+    }
+
+    /// Lets the first sender send a message at each step of the first host.
+    fn send_steadily(&mut self, key: &Key, delay: Millis) {
+        for _ in 0..200 {
+            self.time += 20;
+            self.request_time += 20;
+            self.send(0, key, delay);
+            self.run_task(0);
+        }
     }
 }
 
 #[test]
 fn message_that_is_sent_during_a_scan_passes_no_delayed_one() {
     let [key, other, _] = keys();
-    check(|model| {
-        model.send(1, &other, 0);
-        while !model.awaits_scan() {
-            model.run_task(0);
-        }
-        model.send(0, &key, 50);
-        model.time += 60;
-        model.send(0, &key, 0);
-    });
+    for owner in [None, Some(1)] {
+        check(|model| {
+            model.send(1, &other, 0);
+            model.run_until_scan();
+            if let Some(owner) = owner {
+                model.move_shard_to(0, owner);
+            }
+            model.send(0, &key, 50);
+            model.time += 60;
+            model.send(0, &key, 0);
+            model.settle();
+        });
+    }
 }
 
 #[test]
@@ -77,5 +93,33 @@ fn retry_that_finds_no_space_for_its_delay_holds_up_no_other_key() {
         model.send(1, &other, 0);
         model.settle();
         assert_eq!(model.arrivals.len(), 1);
+    });
+}
+
+#[test]
+fn steady_messages_of_one_shard_do_not_starve_the_other_sort_in_a_later_series() {
+    let [key, other, _] = keys();
+    for (steady, waiting) in [(HOUR, 0), (0, HOUR)] {
+        check(|model| {
+            model.request_sizes = &[usize::MAX];
+            model.send(1, &other, waiting);
+            model.send_steadily(&key, steady);
+            assert!(model.arrivals.contains_key(&model.sent[0].id), "a message with a delay of {waiting} waits");
+        });
+    }
+}
+
+#[test]
+fn steady_messages_for_a_full_key_do_not_prevent_its_retry() {
+    let [key, ..] = keys();
+    check(|model| {
+        model.request_sizes = &[1];
+        model.full_key = Some(key.clone());
+        (0..10).for_each(|_| model.send(1, &key, 0));
+        model.settle();
+        model.send_steadily(&key, 0);
+        model.full_key = None;
+        model.send_steadily(&key, 0);
+        assert!(!model.arrivals.is_empty());
     });
 }
