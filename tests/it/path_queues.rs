@@ -88,6 +88,25 @@ async fn upload_and_calls_do_not_starve_a_download() {
     assert!(share.mean > 0.38 && share.min > 0.12);
 }
 
+/// Each sender may take the queue of the other one for the delay of a foreign flow, and compete with it.
+#[tokio::test(start_paused = true)]
+async fn calls_do_not_time_out_beside_transfers_in_both_directions() {
+    let run = async |world: World, offset| {
+        // The queue holds 32 s.
+        world.network.set_conditions(path(1, millis(40)).queue(4_000_000));
+        let (a, b) = pair(&world, 1).await;
+        let mut upload = Transfer::start(&a, &b, Load::Messages(16_000));
+        sleep(offset).await;
+        let mut download = Transfer::start(&b, &a, Load::Messages(16_000));
+        let calls = call_for(&a, &b, secs(600)).await;
+        let share = upload.received().min(download.received()) as f64 / (600.0 * 125_000.0);
+        [calls[calls.len() - 1].as_secs_f64(), share]
+    };
+    let [slowest, share] = spreads(1..13, ["slowest call in seconds", "share of the slower transfer"], run).await;
+    assert!(slowest.max < Config::default().call_timeout.as_secs_f64());
+    assert!(share.min > 0.6);
+}
+
 /// Runs an upload beside calls, on each path for some seconds. Returns the median of the calls on the last one, in round trips.
 async fn calls_after(changes: &[(Conditions, u64)]) -> Spread {
     let run = async |world: World, offset| {

@@ -8,7 +8,7 @@
 //! |---|---|---|
 //! | `Free` | leaves the window to CUBIC while the queue is short | in `Limited`, if the round trip exceeds the trigger of the target |
 //! | `Limited` | holds the round trip at the target | in `Free` if CUBIC needs no limit, and in `Suspended` if the long target costs rate |
-//! | `Suspended` | competes with a delay that no limit removes | in `Free`, with the lift of the long target |
+//! | `Suspended` | competes with a delay that no limit removes, and lets the window grow in steps | in `Free`, with the lift of the long target |
 
 mod history;
 mod limit;
@@ -19,7 +19,7 @@ mod tests;
 use std::time::{Duration, Instant};
 
 pub(super) use self::history::Sample;
-use self::history::{History, Round};
+use self::history::{History, PROBE_SHARE, Round};
 use self::limit::{Limit, Verdict};
 use self::target::{Length, Target};
 
@@ -34,6 +34,8 @@ enum Mode {
     Limited(Limit),
     Suspended {
         until: Instant,
+        /// The window of CUBIC may be many times the last limit. If the delay is the queue of the peer, that would add seconds to it.
+        bytes: f64,
     },
 }
 
@@ -57,7 +59,8 @@ impl QueueLimit {
     pub(super) fn bytes(&self) -> u64 {
         match &self.mode {
             Mode::Limited(limit) => limit.bytes(),
-            Mode::Free | Mode::Suspended { .. } => u64::MAX,
+            Mode::Suspended { bytes, .. } => *bytes as u64,
+            Mode::Free => u64::MAX,
         }
     }
 
@@ -72,7 +75,10 @@ impl QueueLimit {
         let round = self.history.record(sample);
         let target = self.choose_target(sample, now);
         self.mode = match self.mode {
-            Mode::Suspended { until } if now < until => self.mode,
+            Mode::Suspended { until, bytes } if now < until => {
+                let raised = (1.0 + PROBE_SHARE) * sample.delivered as f64;
+                Mode::Suspended { until, bytes: bytes.max(raised) }
+            }
             Mode::Free | Mode::Suspended { .. } if sample.least_rtt > target.trigger => start(sample, target),
             Mode::Free | Mode::Suspended { .. } => Mode::Free,
             Mode::Limited(limit) if limit.is_outdated(sample, target) => start(sample, target),
@@ -118,7 +124,7 @@ impl QueueLimit {
         self.history.accept_delay();
         match target.length {
             Length::Short => Mode::Limited(limit.widen_to(Target::long(round.sample.least_ever))),
-            Length::Long => Mode::Suspended { until },
+            Length::Long => Mode::Suspended { until, bytes: limit.widened_for(round.sample.least_rtt) },
         }
     }
 }

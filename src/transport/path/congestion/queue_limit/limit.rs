@@ -110,8 +110,14 @@ impl Limit {
 
     /// Returns the limit with which the long target takes over from the short one. That has kept the best rate too low.
     pub(super) fn widen_to(self, long: Target) -> Self {
-        let fitting = self.wanted.max(MAX_GROWTH * long.bytes_at(self.best_rate));
+        let fitting = self.widened_for(long.rtt);
         Self { wanted: fitting, fitting, slow_rounds: 0, ..self }
+    }
+
+    /// Returns the bytes that let the sender regain and exceed its best rate at a round trip.
+    pub(super) fn widened_for(&self, rtt: Duration) -> f64 {
+        let at_best_rate = self.best_rate * rtt.as_secs_f64();
+        self.wanted.max(MAX_GROWTH * at_best_rate)
     }
 
     /// Returns whether a round suggests that the delay is not due to this sender.

@@ -187,6 +187,21 @@ fn lift_of_the_short_target_leaves_the_long_one() {
 }
 
 #[test]
+fn window_grows_in_steps_while_the_long_target_is_lifted() {
+    let mut sender = Sender::new(40, false);
+    let lift = sender.fail(1000);
+    assert_eq!(sender.limit.bytes(), 800 * MTU, "twice the best rate for the present round trip");
+    let mut limit_after = |packets| {
+        sender.round(packets, 1000);
+        sender.limit.bytes() / MTU
+    };
+    assert_eq!([640, 644, 800, 100].map(&mut limit_after), [800, 805, 1000, 1000]);
+    sender.now += lift;
+    sender.round(100, 100);
+    assert_eq!(sender.limit.bytes(), u64::MAX);
+}
+
+#[test]
 fn lift_doubles_while_its_cause_remains() {
     let mut sender = Sender::new(40, false);
     let mut lift_after = |seconds| {
