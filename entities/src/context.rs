@@ -145,6 +145,8 @@ impl EntityContext {
     }
 
     /// Returns the time by which this host runs timers: that of the system, or of [`Hosting::clock`](crate::Hosting::clock).
+    ///
+    /// On an in-memory network, it follows the clock of tokio. Credentials of guests do not, so revoke them with `SystemTime::now()`.
     pub fn now(&self) -> SystemTime {
         (self.environment.clock)()
     }

@@ -55,9 +55,11 @@ impl<R: Sendable> EntityCall<R> {
     /// that were revoked since. This needs the feature `guests` of `distribute`.
     ///
     /// ```
+    /// use std::time::SystemTime;
+    ///
     /// use distribute::guest::{Gate, Revocations};
     /// use distribute::{Message, NodeName};
-    /// use distribute_entities::{Entities, EntityContext, WatchEvent, entity};
+    /// use distribute_entities::{Entities, WatchEvent, entity};
     /// use serde::{Deserialize, Serialize};
     ///
     /// #[derive(Default, Serialize, Deserialize, Message)]
@@ -66,8 +68,8 @@ impl<R: Sendable> EntityCall<R> {
     ///
     /// #[entity]
     /// impl Stolen {
-    ///     fn revoke(&mut self, context: &EntityContext, guest: NodeName) {
-    ///         self.0.revoke(&guest, context.now());
+    ///     fn revoke(&mut self, guest: NodeName) {
+    ///         self.0.revoke(&guest, SystemTime::now()); // the clock that dates credentials, also in a simulation
     ///     }
     ///
     ///     fn list(&self) -> Revocations {

@@ -1,6 +1,7 @@
 //! The entities of the backends.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::SystemTime;
 
 use distribute::Message;
 use distribute::guest::Revocations;
@@ -27,8 +28,9 @@ impl Directory {
     }
 
     #[idempotent]
-    pub fn withdraw(&mut self, context: &EntityContext, shop: ShopId) {
-        self.revocations.revoke(&shop.till, context.now());
+    pub fn withdraw(&mut self, shop: ShopId) {
+        // Credentials have the time of the system, also where `EntityContext::now` has a virtual one.
+        self.revocations.revoke(&shop.till, SystemTime::now());
     }
 
     #[idempotent]
