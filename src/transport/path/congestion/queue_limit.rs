@@ -76,8 +76,7 @@ impl QueueLimit {
         let target = self.choose_target(sample, now);
         self.mode = match self.mode {
             Mode::Suspended { until, bytes } if now < until => {
-                let raised = (1.0 + PROBE_SHARE) * sample.delivered as f64;
-                Mode::Suspended { until, bytes: bytes.max(raised) }
+                Mode::Suspended { until, bytes: bytes.max(next_step(sample)) }
             }
             Mode::Free | Mode::Suspended { .. } if sample.least_rtt > target.trigger => start(sample, target),
             Mode::Free | Mode::Suspended { .. } => Mode::Free,
@@ -127,6 +126,14 @@ impl QueueLimit {
             Length::Long => Mode::Suspended { until, bytes: limit.widened_for(round.sample.least_rtt) },
         }
     }
+}
+
+/// Returns the bytes for the round after this one in [`Mode::Suspended`].
+fn next_step(sample: Sample) -> f64 {
+    let delivered = sample.delivered as f64;
+    // quinn stays below the window, so a step of one packet would send no more.
+    let least_step = 2.0 * sample.mtu as f64;
+    delivered + least_step.max(PROBE_SHARE * delivered)
 }
 
 fn start(sample: Sample, target: Target) -> Mode {

@@ -202,6 +202,17 @@ fn window_grows_in_steps_while_the_long_target_is_lifted() {
 }
 
 #[test]
+fn step_of_a_small_window_has_room_for_another_packet() {
+    let limits = [4, 8, 12].map(|packets| {
+        let mut sender = Sender::new(40, false);
+        sender.limit.mode = Mode::Suspended { until: sender.now + MAX_LIFT, bytes: 0.0 };
+        sender.round(packets, 1000);
+        sender.limit.bytes() / MTU
+    });
+    assert_eq!(limits, [6, 10, 15]);
+}
+
+#[test]
 fn lift_doubles_while_its_cause_remains() {
     let mut sender = Sender::new(40, false);
     let mut lift_after = |seconds| {
