@@ -87,9 +87,14 @@ impl Sending {
     /// longer one counts as 100 years.
     ///
     /// **When the message is due, it joins the end of its key's queue.** It thus holds up no later message, and
-    /// messages with the same delay keep their order. The time that it spends in an outbox counts towards the delay.
+    /// messages with the same delay keep the order of their arrival at the queue.
     /// [`Consumer::cancel`](super::Consumer::cancel) discards it once the queue has it. From then on, it does not wait for
     /// messages that an outage keeps in an outbox.
+    ///
+    /// The time that it spends in an outbox counts towards the delay, but the time of a request to the queue does not. A slow
+    /// request can thus make it late, together with the next messages of that outbox with the same delay. Two such
+    /// messages can swap if the first one is late by more than the time between them, for example when their entity
+    /// moves to a host with a faster link.
     ///
     /// Setting the system's clock changes no running delay. That clock measures only the time between two processes, and each
     /// step counts as a correction.
