@@ -87,7 +87,7 @@ impl Sending {
     /// longer one counts as 100 years.
     ///
     /// **When the message is due, it joins the end of its key's queue.** It thus holds up no later message, and
-    /// messages with the same delay keep the order of their arrival at the queue.
+    /// messages with the same delay keep their order, except as described below for outboxes.
     /// [`Consumer::cancel`](super::Consumer::cancel) discards it once the queue has it. From then on, it does not wait for
     /// messages that an outage keeps in an outbox.
     ///
