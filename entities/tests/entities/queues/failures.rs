@@ -6,10 +6,10 @@ use std::sync::Arc;
 use distribute_entities::JobError;
 use distribute_entities::queue::Cause;
 use kit::{millis, secs, within};
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until};
 
 use super::runs::Runs;
-use super::{Events, Member, NUMBERS, dead_letters, drained, send_all, send_numbers, start};
+use super::{DONE, Events, Member, NUMBERS, dead_letters, drained, neighbours, send_all, send_numbers, start};
 
 type Boxed = Box<dyn Error + Send + Sync>;
 
@@ -71,6 +71,38 @@ async fn broken_worker_gets_few_jobs_until_it_works_again() {
     send().await;
     drained(&consumer).await;
     assert!(results.all().into_iter().filter(|works| *works).count() >= 100);
+}
+
+#[tokio::test(start_paused = true)]
+async fn worker_with_a_short_fault_soon_takes_the_jobs_for_which_others_lack_room() {
+    for failures in [1, 3, 10] {
+        let (cluster, host, queues) = start().await;
+        let mut keys = neighbours("k");
+        let quick = Events::new();
+        let started = quick.clone();
+        tokio::spawn(host.queues.consumer(NUMBERS, "a").run(async move |job| {
+            if job.value == 0 {
+                return Err("connection refused");
+            }
+            started.add(Instant::now());
+            Ok(())
+        }));
+        send_all(keys.by_ref().take(failures).map(|key| queues.send(NUMBERS, key, &0))).await;
+        let other = Member::start(&cluster, 2).await;
+        let consumer = other.queues.consumer(NUMBERS, "a").concurrency(1);
+        let completed = Events::new();
+        let of_other = completed.clone();
+        tokio::spawn(consumer.run(async move |job| {
+            of_other.add(());
+            sleep(secs(60 * job.value)).await;
+            DONE
+        }));
+        kit::until("the other worker has completed the jobs", || completed.all().len() == failures).await;
+        let sent = Instant::now();
+        send_all(keys.take(5).map(|key| queues.send(NUMBERS, key, &1))).await;
+        kit::until("the first worker has the other jobs", || quick.all().len() >= 4).await;
+        assert!(quick.all()[3] < sent + millis(1100), "{failures} failures: {:?}", quick.all()[3] - sent);
+    }
 }
 
 #[tokio::test(start_paused = true)]

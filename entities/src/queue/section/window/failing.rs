@@ -1,8 +1,8 @@
 //! Workers that fail the jobs which others complete.
 //!
 //! A worker that fails at once always has room, so it would get most new messages, and each of them would hold up its key until
-//! its retry. Such a worker is paused, and gets one message after each pause. Its first success ends that. If no other worker
-//! completes jobs, the messages may be at fault, so there is no further pause.
+//! its retry. Such a worker is paused, and gets one message after each pause. The pauses grow, because most faults are short. Its
+//! first success ends them. If no other worker completes jobs, the messages may be at fault, so there is no further pause.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +13,9 @@ use crate::queue::stored::Millis;
 /// Number of failures in a row that count like one whose retry has succeeded elsewhere. In a backlog, retries come late.
 const MANY_FAILURES: u8 = 8;
 
-const PAUSE: Millis = 10_000;
+/// Bounds of a pause, which doubles each time.
+const MIN_PAUSE: Millis = 1000;
+const MAX_PAUSE: Millis = 10_000;
 
 /// The calls whose last job has failed.
 #[derive(Default)]
@@ -24,6 +26,7 @@ struct Streak {
     failures: u8,
     /// Whether another worker has completed a job since the start of the streak or of the last pause.
     is_outdone: bool,
+    last_pause: Millis,
     paused_until: Option<Millis>,
 }
 
@@ -33,9 +36,10 @@ impl Streak {
     }
 
     fn pause(&mut self, call: CallId, now: Millis) {
-        tracing::debug!(target: TARGET, call = call.0, "failing worker is paused");
+        self.last_pause = (2 * self.last_pause).clamp(MIN_PAUSE, MAX_PAUSE);
+        tracing::debug!(target: TARGET, call = call.0, millis = self.last_pause, "failing worker is paused");
         self.is_outdone = false;
-        self.paused_until = Some(now + PAUSE);
+        self.paused_until = Some(now + self.last_pause);
     }
 }
 
@@ -118,13 +122,30 @@ mod tests {
             if others_succeed {
                 failing.on_done(WORKING, None, 1);
             }
-            for (now, is_paused) in [(PAUSE - 1, true), (PAUSE, false)] {
+            for (now, is_paused) in [(MIN_PAUSE - 1, true), (MIN_PAUSE, false)] {
                 failing.handle_timeout(now);
                 assert_eq!(failing.is_paused(BROKEN, 2), is_paused);
             }
-            failing.on_taken(BROKEN, PAUSE);
+            failing.on_taken(BROKEN, MIN_PAUSE);
             assert_eq!(failing.is_paused(BROKEN, 2), others_succeed);
         }
+    }
+
+    #[test]
+    fn pauses_grow_up_to_their_limit_until_a_success() {
+        let mut failing = after(8, None);
+        let mut now = 0;
+        for pause in [1000, 2000, 4000, 8000, 10_000, 10_000] {
+            now += pause;
+            assert_eq!(failing.poll_timeout(), Some(now));
+            failing.on_done(WORKING, None, now);
+            failing.handle_timeout(now);
+            failing.on_taken(BROKEN, now);
+        }
+        failing.on_done(BROKEN, None, now);
+        failing.on_failed(BROKEN);
+        failing.on_done(WORKING, Some(BROKEN), now);
+        assert_eq!(failing.poll_timeout(), Some(now + 1000));
     }
 
     #[test]
