@@ -136,14 +136,14 @@ impl Section {
         draft
     }
 
-    /// Adds the items that are no repetitions.
+    /// Adds the items that are no repetitions. Their delays start at the arrival of the request, which may have waited for a save.
     pub(super) fn append(
         &self,
         draft: &mut Draft,
         items: &[Item],
         source: Source,
         options: &Options,
-        now: Millis,
+        arrival: Millis,
     ) -> Result<Appended, Failure> {
         if let Source::Outbox { released: Some(released), .. } = source {
             draft.state.ids.release(released);
@@ -165,7 +165,7 @@ impl Section {
         let first_page = draft.state.ids.next_page();
         for (item, delay) in unknown {
             match draft.add_id(item.id) {
-                true if delay > 0 => draft.add_delayed(item.clone(), delay, now),
+                true if delay > 0 => draft.add_delayed(item.clone(), delay, arrival),
                 true => draft.add_message(item.clone(), None),
                 false => {}
             }

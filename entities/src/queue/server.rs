@@ -32,7 +32,7 @@ use distribute::error::RegistryError;
 use distribute::{CallContext, Node};
 use futures_util::future::join_all;
 use tokio::sync::{mpsc, oneshot, watch};
-use tokio::time::{sleep, timeout, timeout_at};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 pub use self::hosting::QueueHosting;
 use self::reach::Reach;
@@ -244,7 +244,8 @@ impl Handle {
         check_command(&self.shared.key, &command)?;
         self.shared.host.check_lease().map_err(Failure::Rejected)?;
         let (reply, response) = oneshot::channel();
-        self.inputs.send(Input { command: Arc::downgrade(&command), reply }).await.map_err(|_| Failure::MOVED)?;
+        let input = Input { command: Arc::downgrade(&command), arrival: Instant::now(), reply };
+        self.inputs.send(input).await.map_err(|_| Failure::MOVED)?;
         let interrupted =
             |_| Rejection::Interrupted("the queue has moved to another host, or was loaded again".to_owned());
         response.await.map_err(interrupted).map_err(Failure::Rejected)?

@@ -9,9 +9,9 @@ use crate::queue::stored::{Amount, ConsumerId, Delayed, MAX_DELAY, Millis};
 const RECORD_OVERHEAD: usize = 320;
 
 impl Draft {
-    pub(super) fn add_delayed(&mut self, item: Item, delay: Millis, now: Millis) {
+    pub(super) fn add_delayed(&mut self, item: Item, delay: Millis, start: Millis) {
         // The clock rounds down.
-        let due = now + delay.min(MAX_DELAY) + 1;
+        let due = start + delay.min(MAX_DELAY) + 1;
         let order = (self.state.saves, self.delayed.len() as u64);
         self.store_delayed(Delayed { item, due, order, exempt: Vec::new() });
     }

@@ -3,6 +3,8 @@
 use std::ops::Range;
 use std::time::Duration;
 
+use tokio::time::Instant;
+
 use super::task::{Applied, Task};
 use crate::protocol::Rejection;
 use crate::queue::item::Items;
@@ -15,10 +17,19 @@ const LETTER_OVERHEAD: usize = 128;
 
 impl Task {
     /// Leaves the draft unchanged if it fails.
-    pub(super) async fn apply(&self, command: &Command, draft: &mut Draft) -> Result<Applied, Failure> {
+    pub(super) async fn apply(
+        &self,
+        command: &Command,
+        arrival: Instant,
+        draft: &mut Draft,
+    ) -> Result<Applied, Failure> {
         match command {
-            Command::Append { items, source } => return self.append(items, *source, &Options::default(), draft),
-            Command::AppendWith { items, source, options } => return self.append(items, *source, options, draft),
+            Command::Append { items, source } => {
+                return self.append(items, *source, &Options::default(), arrival, draft);
+            }
+            Command::AppendWith { items, source, options } => {
+                return self.append(items, *source, options, arrival, draft);
+            }
             Command::Discard(discard) => return self.discard(discard, draft).await,
             Command::Release(hold) => {
                 draft.state.ids.release(*hold);
@@ -48,11 +59,19 @@ impl Task {
         Ok(Applied::AfterSave(Reply::Done))
     }
 
-    fn append(&self, items: &Items, source: Source, options: &Options, draft: &mut Draft) -> Result<Applied, Failure> {
+    fn append(
+        &self,
+        items: &Items,
+        source: Source,
+        options: &Options,
+        arrival: Instant,
+        draft: &mut Draft,
+    ) -> Result<Applied, Failure> {
         if let Some(damage) = self.shared.damage() {
             return Err(Failure::Store(damage));
         }
-        let appended = self.with(|section, now| section.append(draft, &items.0, source, options, now))?;
+        let arrival = self.shared.time_of(arrival).expect("the section is loaded");
+        let appended = self.with(|section, _| section.append(draft, &items.0, source, options, arrival))?;
         let reply = if appended.is_duplicate { Reply::Duplicate } else { Reply::Done };
         Ok(if appended.needs_save { Applied::AfterSave(reply) } else { Applied::Now(reply) })
     }

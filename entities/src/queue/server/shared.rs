@@ -37,6 +37,14 @@ struct Loaded {
     started: Instant,
 }
 
+impl Loaded {
+    fn time_of(&self, instant: Instant) -> Millis {
+        let after_load = instant.saturating_duration_since(self.started).as_millis() as Millis;
+        let before_load = self.started.saturating_duration_since(instant).as_millis() as Millis;
+        (self.start + after_load).saturating_sub(before_load)
+    }
+}
+
 impl Shared {
     pub(super) fn new(key: SectionKey, host: Arc<Shards>) -> Self {
         Self {
@@ -64,8 +72,14 @@ impl Shared {
     /// Passes the section and its time to a function, if it is loaded.
     pub(super) fn with<T>(&self, run: impl FnOnce(&mut Section, Millis) -> T) -> Option<T> {
         let mut loaded = lock(&self.loaded);
-        let Loaded { section, start, started } = loaded.as_mut()?;
-        Some(run(section, *start + started.elapsed().as_millis() as Millis))
+        let loaded = loaded.as_mut()?;
+        let now = loaded.time_of(Instant::now());
+        Some(run(&mut loaded.section, now))
+    }
+
+    /// Converts an instant to the time of the section, if that is loaded.
+    pub(super) fn time_of(&self, instant: Instant) -> Option<Millis> {
+        Some(lock(&self.loaded).as_ref()?.time_of(instant))
     }
 
     /// Offers no more jobs, and returns the number of the running ones.

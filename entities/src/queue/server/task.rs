@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::{JoinError, JoinSet};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::shared::Shared;
 use super::{RETRY_DELAY, Server};
@@ -32,6 +32,7 @@ type ReplySender = oneshot::Sender<Result<Reply, Failure>>;
 
 pub(super) struct Input {
     pub(super) command: Weak<Command>,
+    pub(super) arrival: Instant,
     /// Dropping it reports an unknown effect.
     pub(super) reply: ReplySender,
 }

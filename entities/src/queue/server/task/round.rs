@@ -61,7 +61,7 @@ impl Task {
     }
 
     fn report_refusals(&self, refused: Refused) {
-        for (Input { command, reply }, failure) in refused {
+        for (Input { command, reply, .. }, failure) in refused {
             let failure = match (command.upgrade().as_deref(), failure) {
                 // The caller repeats it. Its steps in all sections share the reserve, and soon return it.
                 (Some(Command::Discard(_)), Failure::Store(error @ StoreError::Full(_))) => {
@@ -129,7 +129,7 @@ impl Task {
 
     /// Returns the reply if it waits for the save.
     async fn apply_input(&mut self, input: Input, draft: &mut Draft) -> Option<(Input, Reply)> {
-        match self.apply(&*input.command.upgrade()?, draft).await {
+        match self.apply(&*input.command.upgrade()?, input.arrival, draft).await {
             Ok(Applied::AfterSave(reply)) => return Some((input, reply)),
             Ok(Applied::Now(reply)) => _ = input.reply.send(Ok(reply)),
             Ok(Applied::BeforeNextDraft) => self.discards.push(input),
