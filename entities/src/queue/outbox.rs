@@ -6,7 +6,8 @@
 //! 1. **No loss.** A record is removed only after its section has stored the message. The section ignores repetitions.
 //! 2. **Order.** A message reaches its section before each later one of its sender and key that is not due earlier.
 //! 3. **Delay.** A message is forwarded at once, with the rest of its delay, so it never runs early. It is late by the time of
-//!    the requests. One forwarder keeps the messages with equal delays in order, even if that time varies.
+//!    the requests. The messages of a sender and key with equal delays still run in order, unless the earlier one was late and
+//!    this outbox has not received its confirmation.
 //! 4. **Clocks.** Only the time between two owners of a shard depends on the system's clock. A step of that clock counts as a
 //!    correction: once the owner has saved it, it changes no delay for a next owner whose clock agrees.
 //!
@@ -16,6 +17,7 @@
 //! | `reader`, `page` | select the next batch from scans of the store |
 //! | `refusals` | holds back the key of a refused message, and schedules its retries |
 //! | `delays`, `hold`, `pace` | the delays, the protection from duplicates, and the size and timeout of a request |
+//! | `last_due` | the times that keep equal delays in order |
 //! | `clocks` | the time of each shard, which its next owner continues |
 //! | `records`, `sizes` | decode and count the records |
 //! | `driver` | all I/O: the tasks that perform the outputs |
@@ -25,6 +27,7 @@ mod delays;
 mod driver;
 mod forwarder;
 mod hold;
+mod last_due;
 mod pace;
 mod page;
 mod reader;
@@ -41,6 +44,7 @@ use self::clocks::{Clocks, Now};
 pub(crate) use self::driver::Outbox;
 pub(super) use self::driver::within;
 use self::forwarder::{Forwarder, Input, Output};
+use self::last_due::LastDue;
 pub use self::refusals::RefusedMessage;
 use super::item::MessageId;
 use super::name::SectionKey;
@@ -86,13 +90,15 @@ struct Machine {
     clocks: Clocks,
     /// One for each section that has records.
     forwarders: BTreeMap<SectionKey, Forwarder>,
+    /// The part of each ended forwarder that its successor needs.
+    ended: BTreeMap<SectionKey, LastDue>,
     /// Number of all forwarders so far.
     created: u64,
 }
 
 impl Machine {
     fn new(params: Params) -> Self {
-        Self { params, clocks: Clocks::default(), forwarders: BTreeMap::new(), created: 0 }
+        Self { params, clocks: Clocks::default(), forwarders: BTreeMap::new(), ended: BTreeMap::new(), created: 0 }
     }
 
     /// Checks that the messages are valid, and that a save of `max_size` bytes and the outbox have room for them.
@@ -135,9 +141,10 @@ impl Machine {
 
     /// Returns `None` for a record that is no message.
     fn forwarder_of(&mut self, record: &Record) -> Option<&mut Forwarder> {
-        let forwarder = self.forwarders.entry(records::section(record)?).or_insert_with(|| {
+        let forwarder = self.forwarders.entry(records::section(record)?).or_insert_with_key(|section| {
             self.created += 1;
-            Forwarder::new(&self.params, self.created)
+            let last_due = self.ended.remove(section).unwrap_or_default();
+            Forwarder::new(&self.params, self.created, last_due)
         });
         Some(forwarder)
     }
@@ -178,9 +185,16 @@ impl Machine {
         let first_error =
             new_error.filter(|_| self.of_queue(section.queue()).filter_map(Forwarder::error).count() == 1);
         if matches!(output, Output::End) {
-            self.forwarders.remove(section);
+            let forwarder = self.forwarders.remove(section).expect("it has just been used");
+            self.ended.insert(section.clone(), forwarder.into_last_due());
         }
         (output, first_error)
+    }
+
+    /// Frees the memory of the forwarders that have ended.
+    fn expire(&mut self, now: Now) {
+        self.ended.values_mut().for_each(|last_due| last_due.expire(now.steady));
+        self.ended.retain(|_, last_due| !last_due.is_empty());
     }
 
     /// Takes the removal of a refused message. Its record is absent if the store no longer had it.

@@ -91,10 +91,10 @@ impl Sending {
     /// [`Consumer::cancel`](super::Consumer::cancel) discards it once the queue has it. From then on, it does not wait for
     /// messages that an outage keeps in an outbox.
     ///
-    /// The time that it spends in an outbox counts towards the delay, but the time of a request to the queue does not. A slow
-    /// request can thus make it late, together with the next messages of that outbox with the same delay. Two such
-    /// messages can swap if the first one is late by more than the time between them, for example when their entity
-    /// moves to a host with a faster link.
+    /// The time that it waits in an outbox or for the store counts towards the delay, but the time on the way to the queue's host
+    /// does not. An outbox therefore extends the next equal delays of the key by up to the time of its slow request. It cannot
+    /// do so if it lacks the response, because the request has timed out, the entity has moved, or the process has restarted. Two
+    /// messages then swap if the way of the first one took longer than that of the second one plus the time between them.
     ///
     /// Setting the system's clock changes no running delay. That clock measures only the time between two processes, and each
     /// step counts as a correction.

@@ -16,6 +16,7 @@ mod oracle;
 mod outboxes;
 mod random;
 mod runs;
+mod slow_requests;
 mod space;
 pub(crate) mod stored;
 mod workers;

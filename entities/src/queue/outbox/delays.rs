@@ -1,32 +1,38 @@
-//! The delays in the requests of a forwarder. A section counts a delay from the arrival of its request.
+//! The delays in the requests of a forwarder.
+//!
+//! A section counts a delay from the arrival of its request, and the outbox knows only that this was before the response. So a
+//! message gets at least the delay that keeps it behind the last one with its shard, key and length, even if that arrived late.
 
-use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::collections::BTreeSet;
+use std::time::Duration;
 
 use super::Context;
+use super::last_due::LastDue;
 use super::records::Waiting;
-use crate::queue::QueueError;
-use crate::queue::item::PAGE_LEN;
+use crate::queue::item::MessageId;
 use crate::queue::stored::Millis;
+use crate::queue::{QueueError, TARGET};
 
 /// Time in which a host appends the delayed messages that are due, and thus makes room for others.
 pub(super) const RELEASE_TIME: Duration = Duration::from_secs(1);
 
-#[derive(Default)]
 pub(super) struct Delays {
-    /// The last message for each shard and length of a delay. A faster request must not let the next one pass it.
-    last: BTreeMap<(u16, Millis), Sent>,
+    last_due: LastDue,
+    /// The messages that the section has confirmed since the last removal. Sending them again does not change their times.
+    confirmed: BTreeSet<MessageId>,
     /// Reason why delayed messages stay in the outbox until they are due.
     error: Option<QueueError>,
 }
 
-struct Sent {
-    name: String,
-    /// Latest time at which it is due in the queue.
-    due: Instant,
-}
-
 impl Delays {
+    pub(super) fn new(last_due: LastDue) -> Self {
+        Self { last_due, confirmed: BTreeSet::new(), error: None }
+    }
+
+    pub(super) fn into_last_due(self) -> LastDue {
+        self.last_due
+    }
+
     pub(super) fn error(&self) -> Option<&QueueError> {
         self.error.as_ref()
     }
@@ -38,28 +44,35 @@ impl Delays {
     /// Returns the delay for each message. The result is empty if all are due.
     pub(super) fn remaining(&self, messages: &[Waiting], context: &Context<'_>) -> Vec<Millis> {
         let now = context.situation.now;
-        let remaining = |waiting| context.clocks.remaining(waiting, now).max(self.after_last(waiting, now.instant));
+        let remaining = |waiting| context.clocks.remaining(waiting, now).max(self.after_last(waiting, now.steady));
         let delays: Vec<_> = messages.iter().map(remaining).collect();
         if delays.iter().all(|delay| *delay == 0) { Vec::new() } else { delays }
     }
 
-    /// Returns the least delay that keeps a message behind the last one with an equal delay.
-    fn after_last(&self, waiting: &Waiting, now: Instant) -> Millis {
-        let last = waiting.delay.and_then(|delay| self.last.get(&(waiting.record.shard, delay.length)));
-        // A message whose key was held back may be older than the last one.
-        let last = last.filter(|last| last.name < waiting.record.name && now < last.due + RELEASE_TIME);
-        last.map_or(0, |last| last.due.saturating_duration_since(now).as_millis() as Millis + 1)
+    /// Returns the least delay that keeps a message behind the last one.
+    fn after_last(&self, waiting: &Waiting, now: Millis) -> Millis {
+        match waiting.delay.and_then(|_| self.last_due.get(waiting)) {
+            Some(due) if now < due + RELEASE_TIME.as_millis() as Millis => due.saturating_sub(now) + 1,
+            _ => 0,
+        }
     }
 
-    pub(super) fn on_sent(&mut self, messages: &[Waiting], delays: &[Millis], now: Instant) {
-        if self.last.len() > PAGE_LEN {
-            self.last.clear();
-        }
-        for (Waiting { record, delay, .. }, &remaining) in messages.iter().zip(delays) {
-            if let Some(delay) = delay.filter(|_| remaining > 0) {
-                let due = now + Duration::from_millis(remaining);
-                self.last.insert((record.shard, delay.length), Sent { name: record.name.clone(), due });
+    pub(super) fn on_sent(&mut self, messages: &[Waiting], delays: &[Millis], context: &Context<'_>) {
+        let now = context.situation.now;
+        let mut max_lateness = 0;
+        for (waiting, &delay) in messages.iter().zip(delays) {
+            if delay > 0 && self.confirmed.insert(waiting.item.id) {
+                self.last_due.set(waiting, now.steady + delay, now.steady);
+                max_lateness = max_lateness.max(delay.saturating_sub(context.clocks.remaining(waiting, now)));
             }
         }
+        if max_lateness > 0 {
+            let max_lateness = Duration::from_millis(max_lateness);
+            tracing::debug!(target: TARGET, section = %context.section, ?max_lateness, "outbox may have extended delays by the time of its requests");
+        }
+    }
+
+    pub(super) fn on_removed(&mut self) {
+        self.confirmed.clear();
     }
 }

@@ -14,6 +14,7 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::clocks::Now;
 use super::forwarder::{Input, Output};
+use super::last_due::RETENTION;
 use super::records::{Stored, removal};
 use super::{Machine, Params, RefusedMessage, Situation};
 use crate::error::{StoreError, explain};
@@ -131,6 +132,14 @@ impl Outbox {
             biased;
             never = self.start_tasks() => never,
             never = self.save_steps() => never,
+            never = self.expire() => never,
+        }
+    }
+
+    async fn expire(&self) -> ! {
+        loop {
+            sleep(Duration::from_millis(RETENTION)).await;
+            self.machine.send_modify(|machine| machine.expire(self.now()));
         }
     }
 

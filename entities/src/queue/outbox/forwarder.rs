@@ -15,6 +15,7 @@ use std::time::{Duration, Instant};
 
 use super::delays::{Delays, RELEASE_TIME};
 use super::hold::Hold;
+use super::last_due::LastDue;
 use super::pace::Pace;
 use super::reader::{Next, Read, Reader};
 use super::records::{Stored, Waiting, removal};
@@ -111,18 +112,22 @@ pub(super) struct Forwarder {
 
 impl Forwarder {
     /// No other forwarder of the outbox has had this number.
-    pub(super) fn new(params: &Params, number: u64) -> Self {
+    pub(super) fn new(params: &Params, number: u64, last_due: LastDue) -> Self {
         let seed = params.seed.wrapping_add(number);
         Self {
             state: State::New,
             reader: Reader::default(),
             refusals: Refusals::new(seed),
-            delays: Delays::default(),
+            delays: Delays::new(last_due),
             hold: Hold::new(params.id, number),
             pace: Pace::new(params, seed),
             sizes: Sizes::default(),
             failure: None,
         }
+    }
+
+    pub(super) fn into_last_due(self) -> LastDue {
+        self.delays.into_last_due()
     }
 
     pub(super) fn is_new(&self) -> bool {
@@ -347,7 +352,7 @@ impl Forwarder {
     }
 
     fn on_sent(&mut self, batch: Batch, delays: &[Millis], has_early: bool, context: &Context<'_>) -> Step {
-        self.delays.on_sent(&batch.messages, delays, context.situation.now.instant);
+        self.delays.on_sent(&batch.messages, delays, context);
         if has_early {
             self.delays.set_error(None);
         }
@@ -359,6 +364,7 @@ impl Forwarder {
         for waiting in &batch.messages {
             self.sizes.remove(&waiting.record);
         }
+        self.delays.on_removed();
         self.failure = None;
         let Some(Retry { refusal, .. }) = batch.retry else {
             self.pace.on_forwarded();

@@ -8,6 +8,7 @@ use distribute::error::CallError;
 use fastrand::Rng;
 
 use super::clocks::Findings;
+use super::last_due::RETENTION;
 use super::records::{Stored, TIMED_PREFIX, removal};
 use super::*;
 use crate::Key;
@@ -39,14 +40,15 @@ struct Arrival {
     number: usize,
     time: Millis,
     start: Millis,
-    /// The task of the forwarder, if it has received the response.
-    confirmed_to: Option<u64>,
+    outbox: MessageId,
+    request: u64,
 }
 
 /// A save that has not committed yet.
 struct Save {
     host: usize,
     epoch: u64,
+    started: Millis,
     records: Vec<Record>,
     message: Sent,
 }
@@ -58,6 +60,7 @@ struct Host {
     scanned: Epochs,
     /// Each steady clock has its own origin.
     steady_offset: Millis,
+    /// Each has the number of its last output.
     tasks: BTreeMap<SectionKey, (u64, Progress)>,
 }
 
@@ -75,7 +78,7 @@ struct Model {
     request_time: Millis,
     system_offset: Millis,
     hosts: Vec<Host>,
-    /// Numbers the outboxes, the tasks and the saves.
+    /// Numbers the outboxes, their outputs and the saves.
     last_number: u64,
 
     epochs: Epochs,
@@ -84,6 +87,8 @@ struct Model {
     sent: Vec<Sent>,
 
     arrivals: BTreeMap<MessageId, Arrival>,
+    /// The requests whose success has reached their outbox.
+    confirmed: BTreeSet<u64>,
     holds: Vec<(HoldId, MessageId)>,
     /// One of this many operations fails.
     fault_interval: u32,
@@ -92,6 +97,7 @@ struct Model {
     is_down: bool,
     is_slow: bool,
     has_slow_scans: bool,
+    refuses_removals: bool,
     full_key: Option<Key>,
     refused_key: Option<Key>,
     lacks_space_for_delays: bool,
@@ -125,12 +131,14 @@ impl Model {
             saves: BTreeMap::new(),
             sent: Vec::new(),
             arrivals: BTreeMap::new(),
+            confirmed: BTreeSet::new(),
             holds: Vec::new(),
             fault_interval: 8,
             request_sizes: &[1, 2000, usize::MAX],
             is_down: false,
             is_slow: false,
             has_slow_scans: false,
+            refuses_removals: false,
             full_key: None,
             refused_key: None,
             lacks_space_for_delays: false,
@@ -267,6 +275,14 @@ impl Model {
         }
     }
 
+    /// The promise covers only the saves that end within the retention.
+    fn expire(&mut self, host: usize) {
+        if self.saves.values().all(|save| self.time < save.started + RETENTION) {
+            let now = self.now(host);
+            self.hosts[host].machine.expire(now);
+        }
+    }
+
     fn start_random_save(&mut self, sender: u16) {
         let key = self.random.choice(keys()).unwrap();
         let delay = self.random.choice([0, 0, 50, 30_000, 100_000]).unwrap();
@@ -286,12 +302,12 @@ impl Model {
         let records =
             Outgoing::one(section, item, Duration::from_millis(delay)).into_records(shard, reading, self.number());
         let message = Sent { sender, key, id, name: records[0].name.clone(), delay, due: self.time + delay };
-        self.saves.insert(sender, Save { host, epoch, records, message });
+        self.saves.insert(sender, Save { host, epoch, started: self.time, records, message });
     }
 
     /// The outbox also gets the records of a save that may have failed.
     fn end_save(&mut self, sender: u16) {
-        let Save { host, epoch, records, message } = self.saves.remove(&sender).unwrap();
+        let Save { host, epoch, records, message, .. } = self.saves.remove(&sender).unwrap();
         if self.epochs[&(sender % SHARDS)] != epoch {
             return;
         }
@@ -308,7 +324,13 @@ impl Model {
             assert!(self.hosts[host].tasks.insert(section, task).is_none());
         }
         let Some(section) = self.random.choice(self.hosts[host].tasks.keys()).cloned() else { return };
-        let (task, progress) = self.hosts[host].tasks.remove(&section).unwrap();
+        let (mut number, progress) = self.hosts[host].tasks.remove(&section).unwrap();
+        if matches!(progress, Progress::Performed(Input::Done(Ok(())))) {
+            self.confirmed.insert(number);
+        }
+        if matches!(progress, Progress::Performed(_)) {
+            number = self.number();
+        }
         let now = self.now(host);
         let Host { machine, epochs, .. } = &mut self.hosts[host];
         let progress = match progress {
@@ -325,12 +347,12 @@ impl Model {
             }
             Progress::Requested(Output::Ask { .. }) if self.is_slow && self.random.u8(..60) > 0 => progress,
             Progress::Requested(Output::Scan(_)) if self.has_slow_scans && self.random.u8(..20) > 0 => progress,
-            Progress::Requested(output) => Progress::Performed(self.perform(host, task, output)),
+            Progress::Requested(output) => Progress::Performed(self.perform(host, number, output)),
         };
-        self.hosts[host].tasks.insert(section, (task, progress));
+        self.hosts[host].tasks.insert(section, (number, progress));
     }
 
-    fn perform(&mut self, host: usize, task: u64, output: Output) -> Input {
+    fn perform(&mut self, host: usize, number: u64, output: Output) -> Input {
         let is_lost = self.fails();
         let result = match output {
             Output::Wait(_) | Output::Pause(_) | Output::End => return Input::Woken,
@@ -343,14 +365,15 @@ impl Model {
                 self.resume(host, &epochs);
                 Ok(())
             }
+            Output::Remove(_) if self.refuses_removals => Err(unavailable().into()),
             Output::Remove(removals) => self.remove(&removals),
             Output::Ask { .. } if self.is_down => Err(CallError::Overloaded.into()),
-            Output::Ask { command, .. } => self.on_request(command, (!is_lost).then_some(task)),
+            Output::Ask { command, .. } => self.on_request(command, self.hosts[host].machine.params.id, number),
         };
         Input::Done(if is_lost { Err(CallError::Timeout(Duration::ZERO).into()) } else { result })
     }
 
-    fn on_request(&mut self, command: Command, confirmed_to: Option<u64>) -> Result<(), QueueError> {
+    fn on_request(&mut self, command: Command, outbox: MessageId, request: u64) -> Result<(), QueueError> {
         let (items, source, delays) = match command {
             Command::Append { items, source } => (items.0, source, Vec::new()),
             Command::AppendWith { items, source, options } => (items.0, source, options.delays),
@@ -373,7 +396,7 @@ impl Model {
         }
         for (item, delay) in items.iter().zip(delays.into_iter().chain(std::iter::repeat(0))) {
             let arrival =
-                Arrival { number: self.arrivals.len(), time: self.time, start: self.time + delay, confirmed_to };
+                Arrival { number: self.arrivals.len(), time: self.time, start: self.time + delay, outbox, request };
             self.arrivals.entry(item.id).or_insert(arrival);
             self.holds.push((hold, item.id));
         }
@@ -385,6 +408,12 @@ impl Model {
             let sent = self.sent.iter().find(|sent| sent.id == id).unwrap();
             assert!(!self.store.contains_key(&sent.name), "the hold of a stored record is released");
         }
+    }
+
+    /// Lets time pass, also within a request.
+    fn spend(&mut self, time: Millis) {
+        self.time += time;
+        self.request_time += time;
     }
 
     /// Lets much time pass, but not within a request.
@@ -399,8 +428,7 @@ impl Model {
 
     fn step(&mut self) {
         let passed = self.random.u64(1..4);
-        self.time += passed;
-        self.request_time += passed;
+        self.spend(passed);
         let host = self.random.usize(..2);
         let sender = self.random.u16(..SENDERS);
         match self.random.u16(..1000) {
@@ -418,6 +446,7 @@ impl Model {
             170..173 => self.is_slow = self.random.bool(),
             173..176 => self.has_slow_scans = self.random.u8(..3) == 0,
             176..179 => self.refused_key = self.random.choice(keys()).filter(|_| self.random.u8(..3) == 0),
+            179..189 => self.expire(host),
             _ => self.run_task(host),
         }
     }
@@ -459,10 +488,8 @@ impl Model {
             for later in self.sent[at + 1..].iter().filter(follows) {
                 let second = self.arrivals[&later.id];
                 assert!(first.number < second.number, "{} {second:?} passes {} {first:?}", later.name, earlier.name);
-                if earlier.delay == later.delay
-                    && first.confirmed_to.is_some()
-                    && first.confirmed_to == second.confirmed_to
-                {
+                let is_known = first.outbox == second.outbox && self.confirmed.contains(&first.request);
+                if earlier.delay == later.delay && is_known {
                     assert!(
                         first.start <= second.start,
                         "{} {second:?} runs before {} {first:?}",

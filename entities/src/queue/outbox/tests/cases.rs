@@ -34,11 +34,23 @@ impl Model {
         }
     }
 
+    /// Lets the next request with messages arrive after this time, and runs until the first host has nothing to do.
+    fn settle_after_request(&mut self, time: Millis) {
+        let has_messages = |(_, task): &(u64, Progress)| {
+            matches!(task, Progress::Requested(Output::Ask { command: Command::AppendWith { .. }, .. }))
+        };
+        while !self.hosts[0].tasks.values().any(has_messages) {
+            self.spend(1);
+            self.run_task(0);
+        }
+        self.spend(time);
+        self.settle();
+    }
+
     /// Lets the first sender send a message at each step of the first host.
     fn send_steadily(&mut self, key: &Key, delay: Millis) {
         for _ in 0..200 {
-            self.time += 20;
-            self.request_time += 20;
+            self.spend(20);
             self.send(0, key, delay);
             self.run_task(0);
         }
@@ -121,5 +133,58 @@ fn steady_messages_for_a_full_key_do_not_prevent_its_retry() {
         model.full_key = None;
         model.send_steadily(&key, 0);
         assert!(!model.arrivals.is_empty());
+    });
+}
+
+#[test]
+fn slow_save_does_not_pass_a_slow_request_of_an_earlier_forwarder() {
+    let [key, ..] = keys();
+    check(|model| {
+        model.send(0, &key, HOUR);
+        model.start_save(0, key.clone(), HOUR);
+        model.settle_after_request(100);
+        assert!(model.hosts[0].machine.is_empty());
+        model.end_save(0);
+        model.settle_after_request(5);
+    });
+}
+
+#[test]
+fn slow_request_extends_no_delay_of_another_key() {
+    let [key, other, _] = keys();
+    check(|model| {
+        model.request_sizes = &[1];
+        model.send(0, &key, HOUR);
+        model.send(0, &other, HOUR);
+        model.settle_after_request(100);
+        assert_eq!(model.arrivals[&model.sent[1].id].start, model.sent[1].due);
+    });
+}
+
+#[test]
+fn many_other_delays_do_not_swap_equal_ones() {
+    let [key, other, _] = keys();
+    check(|model| {
+        model.request_sizes = &[usize::MAX];
+        model.send(0, &key, HOUR);
+        model.start_save(0, key.clone(), HOUR);
+        (1..1500).for_each(|longer| model.send(1, &other, HOUR + longer));
+        model.settle_after_request(100);
+        model.end_save(0);
+        model.settle_after_request(5);
+    });
+}
+
+#[test]
+fn repetition_after_a_failed_removal_extends_no_delay() {
+    let [key, ..] = keys();
+    check(|model| {
+        model.send(0, &key, HOUR);
+        model.refuses_removals = true;
+        (0..5).for_each(|_| model.settle_after_request(100));
+        model.refuses_removals = false;
+        model.send(0, &key, HOUR);
+        model.settle();
+        assert_eq!(model.arrivals[&model.sent[1].id].start, model.sent[1].due);
     });
 }
