@@ -51,6 +51,29 @@ async fn correction_changes_no_delay_although_the_host_crashes() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn equal_delays_keep_their_order_on_a_next_host_whose_clock_is_behind() {
+    let store = MemoryStore::new();
+    for (number, error) in [(1, 0), (2, -HOUR)] {
+        ERROR.set(error);
+        let (_world, node) = lone_node().await;
+        let queues = Queues::new(&node);
+        let connection = store.connect();
+        queues.host(connection.clone()).await.unwrap();
+        // The second request waits for the load of its section.
+        connection.set_faults(move |_| Some(Fault::Delay(millis(number * number * 50))));
+        queues.send(NUMBERS, "k", &number).delay(secs(60)).await.unwrap();
+        connection.set_faults(|_| None);
+        node.shutdown().await;
+    }
+    let (_world, node) = lone_node().await;
+    let queues = Queues::new(&node);
+    queues.host(store).await.unwrap();
+    let (values, mut received) = tokio::sync::mpsc::unbounded_channel();
+    tokio::spawn(queues.consumer(NUMBERS, "a").run(async move |job| values.send(job.value)));
+    assert_eq!([received.recv().await, received.recv().await], [Some(1), Some(2)]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn correction_changes_no_delay_in_an_outbox() {
     for error in [-HOUR, HOUR] {
         ERROR.set(error);

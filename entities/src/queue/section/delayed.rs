@@ -10,6 +10,8 @@ const RECORD_OVERHEAD: usize = 320;
 
 impl Draft {
     pub(super) fn add_delayed(&mut self, item: Item, delay: Millis, start: Millis) {
+        // The request may be newer than the draft, and the clock of the next host must not start before it.
+        self.state.time = self.state.time.max(start);
         // The clock rounds down.
         let due = start + delay.min(MAX_DELAY) + 1;
         let order = (self.state.saves, self.delayed.len() as u64);

@@ -266,6 +266,14 @@ fn small_chunks_of_a_stuck_key_share_their_pins_and_are_all_removed() {
 }
 
 #[test]
+fn saved_time_covers_a_delay_that_starts_after_its_draft() {
+    let mut rig = Rig::new(None);
+    let options = Options { delays: vec![1000], receipt: None };
+    rig.save(|section, draft| section.append(draft, &items("k", 0..1, 0), Source::Sender, &options, 20).unwrap());
+    assert_eq!(rig.section.resume_clock(0), 20);
+}
+
+#[test]
 fn ids_stay_for_65536_messages_or_while_an_outbox_holds_them() {
     let mut rig = Rig::new(None);
     let holds = [(); 3].map(|()| HoldId(MessageId::random()));

@@ -38,10 +38,9 @@ struct Loaded {
 }
 
 impl Loaded {
+    /// An instant before the load counts as the load, because an earlier time might precede the saves of the previous host.
     fn time_of(&self, instant: Instant) -> Millis {
-        let after_load = instant.saturating_duration_since(self.started).as_millis() as Millis;
-        let before_load = self.started.saturating_duration_since(instant).as_millis() as Millis;
-        (self.start + after_load).saturating_sub(before_load)
+        self.start + instant.saturating_duration_since(self.started).as_millis() as Millis
     }
 }
 
