@@ -91,10 +91,12 @@ impl Sending {
     /// [`Consumer::cancel`](super::Consumer::cancel) discards it once the queue has it. From then on, it does not wait for
     /// messages that an outage keeps in an outbox.
     ///
-    /// The time that it waits in an outbox or for the store counts towards the delay, but the time on the way to the queue's host
-    /// does not. An outbox therefore extends the next equal delays of the key by up to the time of its slow request. It cannot
-    /// do so if it lacks the response, because the request has timed out, the entity has moved, or the process has restarted. Two
-    /// messages then swap if the way of the first one took longer than that of the second one plus the time between them.
+    /// The time that it waits in an outbox or for an earlier save counts towards the delay, but the time until the queue's host
+    /// has the request does not. A message can thus be late, and a message without a delay can then pass it.
+    ///
+    /// An outbox keeps the order by extending the next equal delays of the key, by up to the duration of its request. It cannot
+    /// do so without the response: after a timeout, a move of the entity, or a restart. Two messages then swap if the first one
+    /// is late by more than the time between them.
     ///
     /// Setting the system's clock changes no running delay. That clock measures only the time between two processes, and each
     /// step counts as a correction.

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::Context;
-use super::last_due::LastDue;
+use super::last_due::{Due, LastDue};
 use super::records::Waiting;
 use crate::queue::item::MessageId;
 use crate::queue::stored::Millis;
@@ -17,6 +17,8 @@ use crate::queue::{QueueError, TARGET};
 pub(super) const RELEASE_TIME: Duration = Duration::from_secs(1);
 
 pub(super) struct Delays {
+    /// The number of its forwarder.
+    forwarder: u64,
     last_due: LastDue,
     /// The messages that the section has confirmed since the last removal. Sending them again does not change their times.
     confirmed: BTreeSet<MessageId>,
@@ -25,8 +27,8 @@ pub(super) struct Delays {
 }
 
 impl Delays {
-    pub(super) fn new(last_due: LastDue) -> Self {
-        Self { last_due, confirmed: BTreeSet::new(), error: None }
+    pub(super) fn new(forwarder: u64, last_due: LastDue) -> Self {
+        Self { forwarder, last_due, confirmed: BTreeSet::new(), error: None }
     }
 
     pub(super) fn into_last_due(self) -> LastDue {
@@ -51,10 +53,11 @@ impl Delays {
 
     /// Returns the least delay that keeps a message behind the last one.
     fn after_last(&self, waiting: &Waiting, now: Millis) -> Millis {
-        match waiting.delay.and_then(|_| self.last_due.get(waiting)) {
-            Some(due) if now < due + RELEASE_TIME.as_millis() as Millis => due.saturating_sub(now) + 1,
-            _ => 0,
-        }
+        let Some(last) = waiting.delay.and_then(|_| self.last_due.get(waiting)) else { return 0 };
+        // After a burst, the section may not have appended the last message yet. But any delay lets the next plain message pass,
+        // so an outbox that has been empty does not allow for that.
+        let margin = if last.forwarder == self.forwarder { RELEASE_TIME.as_millis() as Millis } else { 0 };
+        if now < last.time + margin { last.time.saturating_sub(now) + 1 } else { 0 }
     }
 
     pub(super) fn on_sent(&mut self, messages: &[Waiting], delays: &[Millis], context: &Context<'_>) {
@@ -62,7 +65,8 @@ impl Delays {
         let mut max_lateness = 0;
         for (waiting, &delay) in messages.iter().zip(delays) {
             if delay > 0 && self.confirmed.insert(waiting.item.id) {
-                self.last_due.set(waiting, now.steady + delay, now.steady);
+                let due = Due { time: now.steady + delay, forwarder: self.forwarder };
+                self.last_due.set(waiting, due, now.steady);
                 max_lateness = max_lateness.max(delay.saturating_sub(context.clocks.remaining(waiting, now)));
             }
         }

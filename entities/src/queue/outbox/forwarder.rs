@@ -118,7 +118,7 @@ impl Forwarder {
             state: State::New,
             reader: Reader::default(),
             refusals: Refusals::new(seed),
-            delays: Delays::new(last_due),
+            delays: Delays::new(number, last_due),
             hold: Hold::new(params.id, number),
             pace: Pace::new(params, seed),
             sizes: Sizes::default(),

@@ -13,22 +13,31 @@ pub(super) const RETENTION: Millis = 60_000;
 /// Number of newer entries after which an entry may go earlier.
 const CAPACITY: usize = 16_384;
 
-/// Has one time of the steady clock for each shard, key and length of a delay.
+/// The latest time at which a message is due in its section.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Due {
+    /// By the steady clock.
+    pub(super) time: Millis,
+    /// The number of the forwarder that has sent it.
+    pub(super) forwarder: u64,
+}
+
+/// Has one entry for each shard, key and length of a delay.
 #[derive(Default)]
 pub(super) struct LastDue {
-    newer: BTreeMap<u64, Millis>,
-    older: BTreeMap<u64, Millis>,
+    newer: BTreeMap<u64, Due>,
+    older: BTreeMap<u64, Due>,
     /// No older entry was added after this time.
     rotated: Millis,
 }
 
 impl LastDue {
-    pub(super) fn get(&self, waiting: &Waiting) -> Option<Millis> {
+    pub(super) fn get(&self, waiting: &Waiting) -> Option<Due> {
         let hash = hash(waiting);
         self.newer.get(&hash).or_else(|| self.older.get(&hash)).copied()
     }
 
-    pub(super) fn set(&mut self, waiting: &Waiting, due: Millis, now: Millis) {
+    pub(super) fn set(&mut self, waiting: &Waiting, due: Due, now: Millis) {
         if self.newer.len() >= CAPACITY {
             self.rotate(now);
         }
@@ -67,6 +76,8 @@ mod tests {
     use crate::queue::stored::Delay;
     use crate::store::Record;
 
+    const DUE: Due = Due { time: 7, forwarder: 1 };
+
     fn message(length: usize) -> Waiting {
         let (_, item) = Item::encode(&Queue::new("q"), &"k", &0_u8, None).unwrap();
         let record = Record { shard: 0, name: String::new(), value: distribute::Bytes::new() };
@@ -76,17 +87,17 @@ mod tests {
     #[test]
     fn entry_outlasts_the_capacity_but_not_more() {
         let mut last = LastDue::default();
-        (0..2 * CAPACITY).for_each(|length| last.set(&message(length), 7, 0));
-        assert_eq!(last.get(&message(CAPACITY - 1)), Some(7));
-        last.set(&message(2 * CAPACITY), 7, 0);
+        (0..2 * CAPACITY).for_each(|length| last.set(&message(length), DUE, 0));
+        assert_eq!(last.get(&message(CAPACITY - 1)), Some(DUE));
+        last.set(&message(2 * CAPACITY), DUE, 0);
         assert_eq!(last.get(&message(CAPACITY - 1)), None);
     }
 
     #[test]
     fn entry_outlasts_the_retention_but_not_more() {
         let mut last = LastDue::default();
-        last.set(&message(1), 7, RETENTION);
-        for (now, due) in [(RETENTION, Some(7)), (2 * RETENTION - 1, Some(7)), (2 * RETENTION, None)] {
+        last.set(&message(1), DUE, RETENTION);
+        for (now, due) in [(RETENTION, Some(DUE)), (2 * RETENTION - 1, Some(DUE)), (2 * RETENTION, None)] {
             last.expire(now);
             assert_eq!(last.get(&message(1)), due);
         }

@@ -75,6 +75,25 @@ async fn pause_of_the_store_extends_no_delay_of_another_key() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn overdue_message_keeps_its_place_shortly_after_an_equal_delay_has_ended() {
+    let (cluster, _host, queues) = start().await;
+    let member = Member::start(&cluster, 2).await;
+    let outbox = LocalOutbox::open(&member.node, MemoryStore::new()).await.unwrap();
+    let send = |number, delay| outbox.send(NUMBERS, "k", &number).delay(millis(delay));
+    let runs = work(&queues).await;
+    send(1, 500).await.unwrap();
+    outbox.flush().await.unwrap();
+    cluster.network.cut(ip(2), ip(1));
+    send(2, 500).await.unwrap();
+    sleep(millis(600)).await;
+    send(3, 0).await.unwrap();
+    send(4, 500).await.unwrap();
+    cluster.network.heal_all();
+    runs.started(4).await;
+    assert_eq!(runs.values(), [1, 2, 3, 4]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn wait_for_an_earlier_save_counts_towards_a_delay() {
     for (delay, expected) in [(2, 3), (5, 5)] {
         let (_cluster, host, queues) = start().await;

@@ -1,6 +1,7 @@
 //! Sequences that a random run rarely has.
 
 use super::*;
+use crate::queue::outbox::delays::RELEASE_TIME;
 
 /// Runs a case without faults, for several sizes of the requests. The first host has all shards, and their series rise with them.
 fn check(case: impl Fn(&mut Model)) {
@@ -187,4 +188,26 @@ fn repetition_after_a_failed_removal_extends_no_delay() {
         model.settle();
         assert_eq!(model.arrivals[&model.sent[1].id].start, model.sent[1].due);
     });
+}
+
+#[test]
+fn due_message_is_delayed_for_the_release_time_only_within_one_forwarder() {
+    let [key, ..] = keys();
+    let release_time = RELEASE_TIME.as_millis() as Millis;
+    for (has_ended, waited, delay) in [(false, release_time - 1, 1), (false, release_time, 0), (true, 1, 0)] {
+        check(|model| {
+            model.send(0, &key, 500);
+            while !model.store.is_empty() {
+                model.run_task(0);
+            }
+            if has_ended {
+                model.settle();
+            }
+            model.send(0, &key, 500);
+            model.spend(500 + waited);
+            model.settle();
+            let Arrival { time, start, .. } = model.arrivals[&model.sent[1].id];
+            assert_eq!(start - time, delay);
+        });
+    }
 }
