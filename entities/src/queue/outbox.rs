@@ -7,7 +7,7 @@
 //! 2. **Order.** A message reaches its section before each later one of its sender and key that is not due earlier.
 //! 3. **Delay.** A message is forwarded at once, with the rest of its delay, so it never runs early. It is late by the time of
 //!    the requests. The messages of a sender and key with equal delays still run in order, unless the earlier one was late and
-//!    this outbox has not received its confirmation.
+//!    this outbox lacks its confirmation. `last_due` has the limits within which it keeps that.
 //! 4. **Clocks.** Only the time between two owners of a shard depends on the system's clock. A step of that clock counts as a
 //!    correction: once the owner has saved it, it changes no delay for a next owner whose clock agrees.
 //!
