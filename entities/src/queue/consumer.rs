@@ -48,8 +48,8 @@ use crate::key::Key;
 /// from the host that it has lost. [`ConsumerStats::sections_without_workers`] and `distribute doctor` show the
 /// [sections](crate::queue#sections) that no worker reaches.
 ///
-/// **It fails jobs that another worker completes.** For 1 s, it then gets only retries from that section, even if the other
-/// workers are busy. If it keeps failing while others succeed, the pause repeats, and doubles up to 10 s.
+/// **It fails jobs that another worker completes.** For 10 s, it then gets only retries from that section. The pause
+/// repeats if the worker keeps failing while others succeed. The first one ends early if a message has waited 1 s for the others.
 ///
 /// **It cannot decode a message.** Other workers try the message, including those that start later. After 24 hours it
 /// becomes a dead letter.

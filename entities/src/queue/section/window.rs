@@ -241,7 +241,7 @@ impl Window {
     }
 
     pub(in crate::queue) fn poll_timeout(&self) -> Option<Millis> {
-        self.places.poll_timeout().into_iter().chain(self.calls.poll_timeout()).min()
+        self.places.poll_timeout().into_iter().chain(self.calls.poll_timeout(self.places.ready_since())).min()
     }
 
     pub(super) fn handle_timeout(&mut self, now: Millis) {
@@ -252,7 +252,7 @@ impl Window {
             }
         }
         self.backlog.unload(self.places.delayed().rev());
-        self.calls.handle_timeout(now);
+        self.calls.handle_timeout(self.places.ready_since(), now);
         while let Some(position) = self.places.pop_reservation(now) {
             self.places.share(position, self.calls.suitable_for(self.backlog.entry(position)));
         }

@@ -231,12 +231,12 @@ impl Calls {
         }
     }
 
-    pub(super) fn poll_timeout(&self) -> Option<Millis> {
-        self.failing.poll_timeout()
+    pub(super) fn poll_timeout(&self, ready_since: Option<Millis>) -> Option<Millis> {
+        self.failing.poll_timeout(ready_since)
     }
 
-    pub(super) fn handle_timeout(&mut self, now: Millis) {
-        self.failing.handle_timeout(now);
+    pub(super) fn handle_timeout(&mut self, ready_since: Option<Millis>, now: Millis) {
+        self.failing.handle_timeout(ready_since, now);
     }
 
     pub(super) fn assert_invariants(&self) {

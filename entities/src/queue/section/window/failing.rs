@@ -1,8 +1,10 @@
 //! Workers that fail the jobs which others complete.
 //!
 //! A worker that fails at once always has room, so it would get most new messages, and each of them would hold up its key until
-//! its retry. Such a worker is paused, and gets one message after each pause. The pauses grow, because most faults are short. Its
-//! first success ends them. If no other worker completes jobs, the messages may be at fault, so there is no further pause.
+//! its retry. Such a worker is paused, and gets one message after each pause. Its first success ends that. If no other worker
+//! completes jobs, the messages may be at fault, so there is no further pause.
+//!
+//! Most faults are short, so the first pause ends early if the other workers lack room for a message.
 
 use std::collections::BTreeMap;
 
@@ -13,9 +15,10 @@ use crate::queue::stored::Millis;
 /// Number of failures in a row that count like one whose retry has succeeded elsewhere. In a backlog, retries come late.
 const MANY_FAILURES: u8 = 8;
 
-/// Bounds of a pause, which doubles each time.
-const MIN_PAUSE: Millis = 1000;
-const MAX_PAUSE: Millis = 10_000;
+const PAUSE: Millis = 10_000;
+
+/// Time for which a message waits for the other workers during a first pause.
+const MAX_WAIT: Millis = 1000;
 
 /// The calls whose last job has failed.
 #[derive(Default)]
@@ -26,7 +29,7 @@ struct Streak {
     failures: u8,
     /// Whether another worker has completed a job since the start of the streak or of the last pause.
     is_outdone: bool,
-    last_pause: Millis,
+    pauses: u8,
     paused_until: Option<Millis>,
 }
 
@@ -36,10 +39,18 @@ impl Streak {
     }
 
     fn pause(&mut self, call: CallId, now: Millis) {
-        self.last_pause = (2 * self.last_pause).clamp(MIN_PAUSE, MAX_PAUSE);
-        tracing::debug!(target: TARGET, call = call.0, millis = self.last_pause, "failing worker is paused");
+        tracing::debug!(target: TARGET, call = call.0, "failing worker is paused");
         self.is_outdone = false;
-        self.paused_until = Some(now + self.last_pause);
+        self.pauses = self.pauses.saturating_add(1);
+        self.paused_until = Some(now + PAUSE);
+    }
+
+    fn end_of_pause(&self, ready_since: Option<Millis>) -> Option<Millis> {
+        let until = self.paused_until?;
+        match ready_since {
+            Some(since) if self.pauses == 1 => Some(until.min(since + MAX_WAIT)),
+            _ => Some(until),
+        }
     }
 }
 
@@ -83,13 +94,16 @@ impl Failing {
         has_pause && self.0.values().filter(|streak| streak.is_long()).count() < calls
     }
 
-    pub(super) fn poll_timeout(&self) -> Option<Millis> {
-        self.0.values().filter_map(|streak| streak.paused_until).min()
+    /// `ready_since` is the time since which the oldest message waits for any worker.
+    pub(super) fn poll_timeout(&self, ready_since: Option<Millis>) -> Option<Millis> {
+        self.0.values().filter_map(|streak| streak.end_of_pause(ready_since)).min()
     }
 
-    pub(super) fn handle_timeout(&mut self, now: Millis) {
+    pub(super) fn handle_timeout(&mut self, ready_since: Option<Millis>, now: Millis) {
         for streak in self.0.values_mut() {
-            streak.paused_until.take_if(|until| *until <= now);
+            if streak.end_of_pause(ready_since).is_some_and(|end| end <= now) {
+                streak.paused_until = None;
+            }
         }
     }
 }
@@ -122,30 +136,24 @@ mod tests {
             if others_succeed {
                 failing.on_done(WORKING, None, 1);
             }
-            for (now, is_paused) in [(MIN_PAUSE - 1, true), (MIN_PAUSE, false)] {
-                failing.handle_timeout(now);
+            for (now, is_paused) in [(PAUSE - 1, true), (PAUSE, false)] {
+                failing.handle_timeout(None, now);
                 assert_eq!(failing.is_paused(BROKEN, 2), is_paused);
             }
-            failing.on_taken(BROKEN, MIN_PAUSE);
+            failing.on_taken(BROKEN, PAUSE);
             assert_eq!(failing.is_paused(BROKEN, 2), others_succeed);
         }
     }
 
     #[test]
-    fn pauses_grow_up_to_their_limit_until_a_success() {
-        let mut failing = after(8, None);
-        let mut now = 0;
-        for pause in [1000, 2000, 4000, 8000, 10_000, 10_000] {
-            now += pause;
-            assert_eq!(failing.poll_timeout(), Some(now));
-            failing.on_done(WORKING, None, now);
-            failing.handle_timeout(now);
-            failing.on_taken(BROKEN, now);
+    fn only_the_first_pause_ends_for_a_message_that_waits() {
+        let mut failing = after(1, Some(BROKEN));
+        for (now, is_paused) in [(500 + MAX_WAIT - 1, true), (500 + MAX_WAIT, false)] {
+            failing.handle_timeout(Some(500), now);
+            assert_eq!(failing.is_paused(BROKEN, 2), is_paused);
         }
-        failing.on_done(BROKEN, None, now);
-        failing.on_failed(BROKEN);
-        failing.on_done(WORKING, Some(BROKEN), now);
-        assert_eq!(failing.poll_timeout(), Some(now + 1000));
+        failing.on_taken(BROKEN, 2000);
+        assert_eq!(failing.poll_timeout(Some(500)), Some(2000 + PAUSE));
     }
 
     #[test]

@@ -173,6 +173,11 @@ impl Places {
         self.ready.first().map(|(_, position)| *position)
     }
 
+    /// Returns the time since which that message waits.
+    pub(super) fn ready_since(&self) -> Option<Millis> {
+        self.ready.first().map(|(since, _)| *since)
+    }
+
     /// Returns the number of the messages that any worker may take, now or after the wait for the previous workers.
     pub(super) fn ready_len(&self) -> usize {
         self.ready.len() + self.inherited.len()
