@@ -112,8 +112,12 @@ impl Attached {
         if !matches!(request, FromWorker::Outcomes(_)) {
             self.may_respond.notify_one();
         }
-        self.with(|window, now| window.on_request(self.id, request, now));
-        if may_free_messages || self.needs_round() {
+        let has_other_timeout = self.with(|window, now| {
+            let timeout = window.poll_timeout();
+            window.on_request(self.id, request, now);
+            window.poll_timeout() != timeout
+        });
+        if may_free_messages || has_other_timeout == Some(true) || self.needs_round() {
             self.shared.has_work.notify_one();
         }
     }

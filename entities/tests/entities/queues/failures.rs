@@ -106,6 +106,32 @@ async fn worker_with_a_short_fault_soon_takes_the_jobs_for_which_others_lack_roo
 }
 
 #[tokio::test(start_paused = true)]
+async fn pause_that_starts_with_a_long_job_also_ends_for_messages_that_wait() {
+    let (_cluster, _host, queues) = start().await;
+    let mut keys = neighbours("k");
+    let consumer = queues.consumer(NUMBERS, "a").attempts(1);
+    let starts = Events::new();
+    let work = |concurrency| {
+        let starts = starts.clone();
+        tokio::spawn(consumer.clone().concurrency(concurrency).run(async move |job| {
+            starts.add(job.value);
+            sleep(secs(job.value)).await;
+            if job.value == 0 { Err("connection refused") } else { Ok(()) }
+        }))
+    };
+    work(1);
+    queues.send(NUMBERS, "k", &5).await.unwrap();
+    kit::until("the first worker is full", || starts.all() == [5]).await;
+    work(10);
+    send_all(keys.by_ref().take(8).map(|key| queues.send(NUMBERS, key, &0))).await;
+    drained(&consumer).await;
+    // No timer of these jobs remains.
+    sleep(secs(10)).await;
+    send_all(keys.take(6).map(|key| queues.send(NUMBERS, key, &60))).await;
+    within(millis(1100), kit::until("all jobs have started", || starts.all().len() == 1 + 8 + 6)).await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn retries_pass_over_several_broken_workers() {
     let (cluster, _host, queues) = start().await;
     let mut members = Vec::new();
