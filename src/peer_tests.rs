@@ -11,12 +11,14 @@ mod calls;
 mod captured;
 mod clocks;
 mod closing;
+mod credit;
 mod dials;
 mod directory;
 mod elections;
 mod fake;
 mod flood;
 mod generations;
+mod grants;
 mod groups;
 #[cfg(feature = "guests")]
 mod guests;

@@ -16,7 +16,7 @@ use crate::wire::StreamKind;
 use crate::wire::directory::monitor::MailboxEnd;
 use crate::wire::directory::registry::{Claim, ClaimId, RegistryRequest, RegistryResponse};
 use crate::wire::directory::replication::{
-    Binding, Entries, Entry, EntryKey, EntryState, GroupMembership, OwnLogSummary,
+    Binding, Entries, Entry, EntryKey, EntryState, GroupMembership, LogSummary, OwnLogSummary,
 };
 use crate::wire::directory::{
     DirectoryFrame, MAX_NUMBERED, MonitorFrame, RegistryFrame, ReplicationFrame, Text, numbered,
@@ -271,6 +271,32 @@ async fn log_entries_for_other_scope_end_session() {
         world.assert_unchanged("y").await;
     }
     assert!(world.a.shared().mailboxes.inbox(serial).is_some());
+}
+
+/// The node neither fetches a log that the peer announces in such a scope, nor tells it the logs that exist there.
+#[tokio::test(start_paused = true)]
+async fn announcements_and_buckets_for_other_scope_are_ignored() {
+    let world = Scoped::new().await;
+    let mut peer = world.peer(9).await;
+    let logs = vec![LogSummary { owner: world.b.id(), version: 1_000, digest: 1 }];
+    peer.send(DirectoryFrame::Replication(ReplicationFrame::Announcement { scope: "y".into(), logs })).await;
+    for scope in ["y", "x"] {
+        let buckets = ReplicationFrame::Buckets { scope: scope.into(), is_request: true, digests: vec![] };
+        peer.send(DirectoryFrame::Replication(buckets)).await;
+    }
+    loop {
+        let DirectoryFrame::Replication(frame) = within(secs(30), peer.next()).await.unwrap() else { continue };
+        if let ReplicationFrame::Announcement { scope, .. }
+        | ReplicationFrame::LogRequest { scope, .. }
+        | ReplicationFrame::Buckets { scope, .. } = &frame
+        {
+            assert_ne!(&**scope, "y", "{frame:?}");
+        }
+        if matches!(frame, ReplicationFrame::Buckets { is_request: false, .. }) {
+            break;
+        }
+    }
+    world.assert_unchanged("y").await;
 }
 
 /// A log belongs to its owner. It cannot bind or join a mailbox of another node, even with the same serial. Unrequested

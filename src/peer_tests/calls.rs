@@ -4,18 +4,15 @@ use std::assert_matches;
 
 use bytes::Bytes;
 
-use super::fake::{Fake, Frames, Joined, call, call_as, call_frame, closed, literal_schema, next_stream};
+use super::fake::{Fake, Frames, Joined, MAX_VARINT, call, call_as, call_frame, closed, literal_schema, next_stream};
 use super::*;
 use crate::api::rpc::{RequestStream, ResponseStream};
 use crate::error::{CallError, CodecError};
 use crate::transport::connection::Sender;
-use crate::wire::{CallFrame, CallHeader, CallStatus, Capability, CloseCode, RequestOptions, ResponseMode, StreamKind};
+use crate::wire::{CallFrame, CallHeader, CallStatus, CloseCode, RequestOptions, ResponseMode, StreamKind};
 
 const CALLS: &[u8] = &[3];
 const LARGE: &[u8] = &[5];
-
-/// The largest varint.
-const MAX_VARINT: u64 = (1 << 62) - 1;
 
 fn item(id: u64, number: u64, body: &[u8]) -> Vec<u8> {
     call_frame(&CallHeader::StreamItem { id, number, call_schema: literal_schema("") }, body)
@@ -53,6 +50,19 @@ async fn stream(world: &World, fake: &Fake, joined: &Joined) -> (ResponseStream<
     (stream, id, frames)
 }
 
+/// Sends frames on a stream for items and on a stream of calls. The node has handled the first before it gets the second.
+async fn send_in_turn(joined: &Joined, [items, calls]: [Vec<u8>; 2], are_items_first: bool) -> [Sender; 2] {
+    let mut streams = [joined.open_items(&[]).await, joined.open(CALLS).await];
+    let mut turns = [(0, items), (1, calls)];
+    turns.rotate_left(usize::from(!are_items_first));
+    for (stream, frames) in turns.into_iter().filter(|(_, frames)| !frames.is_empty()) {
+        assert!(joined.connection.is_open(), "the frames before the last ones are valid");
+        let _ = streams[stream].write(&frames).await;
+        sleep(Duration::from_millis(100)).await;
+    }
+    streams
+}
+
 async fn expect_close(
     world: &mut World,
     fake: &Fake,
@@ -73,23 +83,24 @@ async fn invalid_response_sequence_ends_session() {
     let mut world = World::new().await;
     let fake = world.member("x@10.0.0.9:4370");
     let large = vec![0; 60_000];
-    type Attack<'a> = (&'a str, Box<dyn Fn(u64) -> Vec<u8> + 'a>);
-    let attacks: Vec<Attack<'_>> = vec![
-        ("an item twice", Box::new(|id| [item(id, 0, &[1]), item(id, 0, &[1])].concat())),
-        ("an early item twice", Box::new(|id| [item(id, 7, &[1]), item(id, 7, &[1])].concat())),
-        ("items beyond the credit", Box::new(|id| (0..6).flat_map(|n| item(id, n, &large)).collect())),
-        ("early items beyond the credit", Box::new(|id| (1..7).flat_map(|n| item(id, n, &large)).collect())),
-        ("empty items beyond the credit", Box::new(|id| (1..5000).flat_map(|n| item(id, n, &[])).collect())),
-        ("an item after the end", Box::new(|id| [end(id, 1), item(id, 1, &[1])].concat())),
-        ("an end before its items", Box::new(|id| [item(id, 5, &[1]), end(id, 5)].concat())),
-        ("two ends", Box::new(|id| [end(id, 3), end(id, 3)].concat())),
-        ("a unary response to a streaming call", Box::new(response)),
-        ("the highest number, then the end", Box::new(|id| [item(id, MAX_VARINT, &[1]), end(id, MAX_VARINT)].concat())),
+    // The frames on the stream of the items, and those among the calls.
+    type Attack<'a> = (&'a str, &'a dyn Fn(u64) -> [Vec<u8>; 2]);
+    let attacks: [Attack<'_>; _] = [
+        ("an item twice", &|id| [item(id, 0, &[1]).repeat(2), vec![]]),
+        ("an early item twice", &|id| [item(id, 7, &[1]).repeat(2), vec![]]),
+        ("items beyond the credit", &|id| [(0..6).flat_map(|n| item(id, n, &large)).collect(), vec![]]),
+        ("early items beyond the credit", &|id| [(1..7).flat_map(|n| item(id, n, &large)).collect(), vec![]]),
+        ("empty items beyond the credit", &|id| [(1..5000).flat_map(|n| item(id, n, &[])).collect(), vec![]]),
+        ("an item after the end", &|id| [item(id, 1, &[1]), end(id, 1)]),
+        ("an end before its items", &|id| [item(id, 5, &[1]), end(id, 5)]),
+        ("two ends", &|id| [vec![], end(id, 3).repeat(2)]),
+        ("a unary response to a streaming call", &|id| [vec![], response(id)]),
+        ("the highest number, then the end", &|id| [item(id, MAX_VARINT, &[1]), end(id, MAX_VARINT)]),
     ];
     for (case, attack) in attacks {
         let joined = fake.join(&world.a).await;
         let (mut stream, id, _frames) = stream(&world, &fake, &joined).await;
-        let _calls = joined.open(&[CALLS, &attack(id)].concat()).await;
+        let _streams = send_in_turn(&joined, attack(id), case != "an item after the end").await;
         expect_close(
             &mut world,
             &fake,
@@ -109,7 +120,7 @@ async fn invalid_response_sequence_ends_session() {
     let calling = tokio::spawn(world.a.call(fake.name(), DOUBLE, 1).timeout(secs(60)).into_future());
     let (id, mode, _frames) = next_request(&joined).await;
     assert_eq!(mode, ResponseMode::Unary);
-    let _calls = joined.open(&[CALLS, &item(id, 0, &[1])].concat()).await;
+    let _items = joined.open_items(&item(id, 0, &[1])).await;
     expect_close(
         &mut world,
         &fake,
@@ -145,16 +156,18 @@ async fn invalid_streamed_requests_end_session() {
     let end = |items| call_frame(&CallHeader::RequestEnd { id: 1, items }, &[]);
     let blocked = call_frame(&CallHeader::RequestBlocked { id: 1, number: 0, size: MAX_VARINT }, &[]);
     let attacks = [
-        ("items beyond the credit", (0..300).flat_map(|number| item(number, 0)).collect()),
-        ("a large item", [blocked, item(0, 40_000)].concat()),
-        ("an item twice", [item(0, 1), item(0, 1)].concat()),
-        ("an item after the end", [end(0), item(0, 1)].concat()),
-        ("an end before its items", [item(MAX_VARINT, 1), end(MAX_VARINT)].concat()),
-        ("a cast with items", start(ResponseMode::None)),
+        ("items beyond the credit", [(0..300).flat_map(|number| item(number, 0)).collect(), vec![]], true),
+        ("a large item", [item(0, 40_000), blocked], false),
+        ("an item twice", [item(0, 1).repeat(2), vec![]], true),
+        ("an item after the end", [item(0, 1), end(0)], false),
+        ("an end before its items", [item(MAX_VARINT, 1), end(MAX_VARINT)], true),
+        ("a cast with items", [vec![], start(ResponseMode::None)], true),
     ];
-    for (case, attack) in attacks {
+    for (case, attack, are_items_first) in attacks {
         let joined = fake.join(&world.a).await;
-        let _calls = joined.open(&[CALLS, &start(ResponseMode::Unary), &attack].concat()).await;
+        let _call = joined.open(&[CALLS, &start(ResponseMode::Unary)].concat()).await;
+        sleep(Duration::from_millis(100)).await;
+        let _streams = send_in_turn(&joined, attack, are_items_first).await;
         expect_close(
             &mut world,
             &fake,
@@ -172,7 +185,7 @@ async fn invalid_streamed_requests_end_session() {
 async fn streams_for_items_are_limited_by_the_calls_and_carry_only_items() {
     let mut world = World::new().await;
     let fake = world.member("x@10.0.0.9:4370");
-    let joined = fake.join_as(&world.a, |hello| hello.capabilities = Capability::Streams.bit()).await.unwrap();
+    let joined = fake.join(&world.a).await;
     let mut streams = Vec::new();
     while let Ok(stream) = timeout(secs(1), joined.connection.open_items()).await {
         streams.push(stream.unwrap());
@@ -202,7 +215,7 @@ async fn readers_of_item_streams_share_a_budget() {
     });
     let mut world = World::with(config).await;
     let fake = world.member("x@10.0.0.9:4370");
-    let joined = fake.join_as(&world.a, |hello| hello.capabilities = Capability::Streams.bit()).await.unwrap();
+    let joined = fake.join(&world.a).await;
     let requests: Vec<u8> = (0..CALLS_OPEN).flat_map(|id| call(id, "never", 600_000)).collect();
     let (_calls, mut streams) = (joined.open(&[CALLS, &requests].concat()).await, Vec::new());
     // The calls allow 20 streams, and the budget has space for 10 readers.
@@ -230,7 +243,7 @@ async fn cancelled_calls_do_not_accumulate_while_they_wait_for_a_stream() {
     };
     world.a.handle_stream(ONE, one).unwrap();
     let fake = world.member("x@10.0.0.9:4370");
-    let joined = fake.join_as(&world.a, |hello| hello.capabilities = Capability::Streams.bit()).await.unwrap();
+    let joined = fake.join(&world.a).await;
     let (mut calls, mut most) = (joined.open(CALLS).await, 0);
     for id in 0..600 {
         calls.write(&call_as(id, "one", 600_000, ResponseMode::Stream { limit: 10_000 }, &[1])).await.unwrap();
@@ -288,7 +301,8 @@ async fn unusual_response_sequences_are_accepted() {
     let fake = world.member("x@10.0.0.9:4370");
     let mut joined = fake.join(&world.a).await;
     let (mut first, id, _frames) = stream(&world, &fake, &joined).await;
-    let mut calls = joined.open(&[CALLS, &end(id, 3), &item(id, 2, &[12]), &item(id, 1, &[11])].concat()).await;
+    let mut calls = joined.open(&[CALLS, &end(id, 3)].concat()).await;
+    let _items = joined.open_items(&[item(id, 2, &[12]), item(id, 1, &[11])].concat()).await;
     let _own = joined.open(&[LARGE, &item(id, 0, &[10])].concat()).await;
     for n in 10..13 {
         assert_eq!(first.next().await, Some(Ok(n)));
@@ -399,17 +413,18 @@ async fn flood_of_frames_for_unknown_calls_is_dropped() {
     assert_eq!(world.next_event().await, SessionChange::Up(fake.id.clone()));
     let mut calls = joined.open(CALLS).await;
     let call_schema = || literal_schema("");
-    let kinds: [&dyn Fn(u64) -> Vec<u8>; 6] = [
+    let kinds: [&dyn Fn(u64) -> Vec<u8>; _] = [
         &cancel,
         &|id| call_frame(&CallHeader::MaxStreamData { id, limit: MAX_VARINT }, &[]),
         &response,
-        &|id| item(id, id, &[1]),
         &|id| end(id, id),
         &|serial| {
             call_frame(&CallHeader::Reply { serial, secret: serial.to_be_bytes(), call_schema: call_schema() }, &[1])
         },
     ];
     let before = world.a.stats().calls.late_responses;
+    let items: Vec<u8> = (1..=FLOOD).flat_map(|id| item(id, id, &[1])).collect();
+    let _items = joined.open_items(&items).await;
     for kind in kinds {
         for from in (0..FLOOD).step_by(1000) {
             let frames: Vec<u8> = (from + 1..from + 1001).flat_map(kind).collect();
@@ -447,6 +462,7 @@ async fn unread_streaming_calls_are_bounded() {
     let fake = world.member("x@10.0.0.9:4370");
     let mut joined = fake.join(&world.a).await;
     assert_eq!(world.next_event().await, SessionChange::Up(fake.id.clone()));
+    joined.connection.allow_item_streams(100);
     let request = |id, limit| call_as(id, "flood", MAX_VARINT, ResponseMode::Stream { limit }, &[1]);
     let frames: Vec<u8> = (0..100).flat_map(|id| request(id, if id < 8 { 10_000 } else { MAX_VARINT })).collect();
     let _calls = joined.open(&[CALLS, &frames].concat()).await;
@@ -455,7 +471,7 @@ async fn unread_streaming_calls_are_bounded() {
     assert_eq!((stats.handlers, stats.overloaded), (16, 84));
     // Unread bytes are limited by the send buffers, regardless of the credit.
     let sent = sent.load(Ordering::Relaxed);
-    assert!(sent < 8 * 11_000 + 12_000_000, "{sent}");
+    assert!((1_250_000..8 * 11_000 + 12_000_000).contains(&sent), "{sent}");
     assert!(joined.responds_to_ping(1).await);
     joined.connection.close_as(0, b"");
     assert_eq!(world.next_event().await, down(&fake.id, DisconnectReason::Disconnected));

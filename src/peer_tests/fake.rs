@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::api::node::handle::Node;
 use crate::config::Config;
@@ -13,15 +13,23 @@ use crate::sim::{Host, Network};
 use crate::transport::connection::{CloseReason, Receiver, Sender, StreamError};
 use crate::transport::tls::Tls;
 use crate::transport::{Connection, Endpoint};
+use crate::wire::credit::{CreditDemand, CreditGrant, MailboxLimits, Tier};
 use crate::wire::directory::{DirectoryFrame, put_numbered};
+use crate::wire::gaps::{self, Gap};
 use crate::wire::{
-    BroadcastHeader, CallFrame, CallHeader, CallSchema, CallSchemaRef, CloseCode, ControlFrame, Frame, FrameReader,
-    Hello, MAX_CONTROL, MAX_HELLO, MINOR, MessageHeader, Mode, NodeFlags, Purpose, RequestOptions, ResponseMode,
-    Schema, StreamKind, put_message_head, put_schema,
+    AttemptId, BroadcastHeader, CallFrame, CallHeader, CallSchema, CallSchemaRef, CloseCode, ControlFrame, Frame,
+    FrameReader, Hello, MAX_CONTROL, MAX_HELLO, MINOR, MailboxCallHeader, MessageHeader, Mode, NodeFlags, Purpose,
+    RequestOptions, ResponseMode, Schema, StreamKind, put_call_message_head, put_message_head, put_schema, put_varint,
 };
 
 /// Time limit for expected actions of the node.
 const TIMEOUT: Duration = Duration::from_secs(300);
+
+/// The largest varint.
+pub(crate) const MAX_VARINT: u64 = (1 << 62) - 1;
+
+/// Credit of the highest tier that a node with the default settings gives without a demand, in bytes.
+pub(crate) const FREE_CREDIT: usize = 6 * (32 << 10);
 
 /// A peer that follows only the protocol rules that a test needs.
 pub(crate) struct Fake {
@@ -72,9 +80,9 @@ impl Fake {
             minor: MINOR,
             role: role as u8,
             generation: self.id.generation(),
-            capabilities: 0,
+            capabilities: crate::wire::Capabilities::OWN.bits(),
             max_message: 16 << 20,
-            codecs: vec![crate::codec::BINCODE],
+            codecs: vec![crate::codec::BINCODE, crate::codec::NAMED],
             cluster: self.cluster.as_str().to_owned(),
             name: self.name().clone(),
             addresses: vec![],
@@ -84,7 +92,7 @@ impl Fake {
             peer_sessions_ended: 0,
             initial_window: 64 << 10,
             max_mailboxes: 16 << 10,
-            mailbox_limits: Default::default(),
+            mailbox_limits: MailboxLimits { messages: 1024, bytes: 16 << 20, flows: 1 << 20 },
             mode: Mode::Cookie,
             proof: [0; 32],
             observed_address: Some(connection.address()),
@@ -181,6 +189,45 @@ impl Joined {
     /// Opens a stream whose first byte is its kind, writes to it and leaves it open.
     pub(crate) async fn open(&self, bytes: &[u8]) -> Sender {
         open(&self.connection, bytes).await
+    }
+
+    /// Opens a stream for the streamed values of a call, writes frames to it and leaves it open.
+    pub(crate) async fn open_items(&self, frames: &[u8]) -> Sender {
+        let opening = timeout(TIMEOUT, self.connection.open_items());
+        let mut stream = opening.await.expect("the node allows a stream").unwrap();
+        // The node may close the connection during the write.
+        let _ = stream.write(&[&[StreamKind::Items.to_byte()], frames].concat()).await;
+        stream
+    }
+
+    /// Asks for as much credit as the node gives. It then replaces the credit that it frees, without a further demand.
+    pub(crate) async fn take_credit(&mut self) {
+        let demand = CreditDemand { tier: Tier::Any, seq: 1, first: 0, total: MAX_VARINT };
+        self.control(ControlFrame::SharedCreditWanted { demand }).await;
+        loop {
+            if let ControlFrame::SharedCredit { grant } = self.frames.next_control().await.expect("a grant") {
+                return assert!(grant.is_served, "{grant:?}");
+            }
+        }
+    }
+
+    /// Sets the node's limit of credit in all tiers, and waits until the node knows it.
+    pub(crate) async fn grant(&mut self, limit: u64) {
+        let grant = CreditGrant { tier: Tier::Any, seq: MAX_VARINT, is_served: true, limit };
+        self.control(ControlFrame::SharedCredit { grant }).await;
+        assert!(self.responds_to_ping(0).await);
+    }
+
+    /// Returns the control frames that arrive within a time, and responds to the pings among them.
+    pub(crate) async fn listen(&mut self, time: Duration) -> Vec<ControlFrame> {
+        let (deadline, mut frames) = (Instant::now() + time, Vec::new());
+        while let Ok(frame) = timeout_at(deadline, self.frames.next_control()).await {
+            match frame.expect("the connection stays open") {
+                ControlFrame::Ping { seq } => self.control(ControlFrame::Pong { seq }).await,
+                frame => frames.push(frame),
+            }
+        }
+        frames
     }
 
     pub(crate) async fn control(&mut self, frame: ControlFrame) {
@@ -325,6 +372,17 @@ pub(crate) fn encode(hello: &Hello) -> Vec<u8> {
     bytes
 }
 
+/// Encodes a frame of any kind.
+pub(crate) fn frame(kind: u8, body: &[u8]) -> Vec<u8> {
+    [&header(kind, body.len() as u64)[..], body].concat()
+}
+
+pub(crate) fn header(kind: u8, len: u64) -> Vec<u8> {
+    let mut bytes = vec![kind];
+    put_varint(&mut bytes, len);
+    bytes
+}
+
 pub(crate) fn control_frame(frame: ControlFrame) -> Vec<u8> {
     let mut bytes = Vec::new();
     frame.encode(&mut bytes);
@@ -368,6 +426,43 @@ pub(crate) fn broadcast_frame(id: u64, schema: u64, to: Vec<(u64, u64)>, body: &
     BroadcastHeader { id, schema, trace: None, to }.put(&mut bytes, body.len());
     bytes.extend_from_slice(body);
     bytes
+}
+
+/// Encodes the message of a call to a mailbox.
+pub(crate) fn mailbox_call_frame(mailbox: u64, number: u64, schema: u64, body: &[u8]) -> Vec<u8> {
+    let id = AttemptId { serial: number, attempt: 0 };
+    let call = MailboxCallHeader { id, timeout_us: MAX_VARINT, remaining_us: MAX_VARINT, has_copies: false };
+    let mut bytes = Vec::new();
+    put_call_message_head(&mut bytes, &call, &MessageHeader { mailbox, number, schema, trace: None }, body.len());
+    [&bytes, body].concat()
+}
+
+pub(crate) fn batch_frame(mailbox: u64, number: u64, schema: u64, bodies: &[&[u8]]) -> Vec<u8> {
+    frame(0x15, &batch([mailbox, number, schema], bodies))
+}
+
+pub(crate) fn broadcast_batch_frame(schema: u64, to: &[(u64, u64)], bodies: &[&[u8]]) -> Vec<u8> {
+    let head = [BroadcastHeader::NO_ACK, schema, to.len() as u64];
+    frame(0x18, &batch(head.into_iter().chain(to.iter().flat_map(|(mailbox, number)| [*mailbox, *number])), bodies))
+}
+
+fn batch(head: impl IntoIterator<Item = u64>, bodies: &[&[u8]]) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    for field in head {
+        put_varint(&mut bytes, field);
+    }
+    for body in bodies {
+        bytes.extend_from_slice(&(body.len() as u16).to_be_bytes());
+        bytes.extend_from_slice(body);
+    }
+    bytes
+}
+
+/// Wraps a frame in gaps, each with its mailbox and its position.
+pub(crate) fn after_gaps(positions: &[(u64, u64)], mut frame: Vec<u8>) -> Vec<u8> {
+    let positions: Vec<_> = positions.iter().map(|&(mailbox, position)| Gap { mailbox, position }).collect();
+    gaps::wrap(&mut frame, 0, &positions, 0);
+    frame
 }
 
 pub(crate) fn call(id: u64, method: &str, timeout_ms: u64) -> Vec<u8> {

@@ -286,31 +286,6 @@ async fn declared_shapes_of_one_host_are_bounded() {
     world.wait_for_traffic().await;
 }
 
-/// Each session sends the second message of many mailboxes, and never the first.
-#[tokio::test(start_paused = true)]
-async fn early_messages_of_one_host_are_bounded() {
-    const MIB: usize = 1 << 20;
-    let config = Config::with(|config| {
-        config.max_message_size = MIB;
-        config.flow_control.large_message_budget_per_peer = 2 * MIB;
-        config.flow_control.large_message_budget = 4 * MIB;
-    });
-    let world = World::with(config).await;
-    let mailboxes: Vec<_> = (0..70).map(|_| world.a.mailbox::<u64>()).collect();
-    let early = mailboxes.iter().map(|mailbox| message_frame(mailbox.id().serial(), 1, 0, &[0; 29_000]));
-    let early: Vec<u8> = early.flatten().collect();
-    let bytes = [vec![StreamKind::Messages.to_byte()], schema_frame(0, &number_schema()), early].concat();
-    let mut first = world.member("x1@10.0.0.9:5001").join(&world.a).await;
-    let _first = first.open(&bytes).await;
-    sleep(secs(1)).await;
-    let second = world.member("x2@10.0.0.9:5002").join(&world.a).await;
-    let sending = open(&second.connection, &bytes);
-    let (_second, end) = tokio::join!(timeout(secs(60), sending), closed(&second.connection));
-    assert_eq!(end.code, CloseCode::LIMIT_REACHED);
-    assert!(first.responds_to_ping(1).await);
-    world.wait_for_traffic().await;
-}
-
 /// One host leaves many frames of less than 64 KiB almost complete.
 #[tokio::test(start_paused = true)]
 #[cfg_attr(not(feature = "_slow-tests"), ignore = "slow")]

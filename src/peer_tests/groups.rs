@@ -31,7 +31,11 @@ impl Message for Part {
 }
 
 /// Adds remote members to a node's view of a group, as the node task does.
-fn add_remote_members<M: Message>(node: &Node, group: &Group<M>, members: impl IntoIterator<Item = MailboxId>) {
+pub(super) fn add_remote_members<M: Message>(
+    node: &Node,
+    group: &Group<M>,
+    members: impl IntoIterator<Item = MailboxId>,
+) {
     for mailbox_id in members {
         let tag = schema::<M>().tag.into();
         let member = GroupMember { group: group.name().into(), mailbox: mailbox_id, tag, count: 1 };
@@ -252,6 +256,7 @@ async fn with_members(world: &World, members: u64) -> (Fake, Joined, Vec<Mailbox
 async fn members_on_one_node_share_one_broadcast_frame() {
     let world = World::new().await;
     let (_fake, mut joined, mailbox_ids) = with_members(&world, 4097).await;
+    joined.grant(1 << 20).await;
     let sending = tokio::spawn(world.a.groups().broadcast(NUMBERS, &300).into_future());
     let mut frames = next_stream(&joined.connection).await.unwrap();
     assert_eq!(frames.kind(), Some(StreamKind::Messages));
@@ -306,9 +311,11 @@ async fn duplicate_broadcast_ack_ends_session() {
 #[tokio::test(start_paused = true)]
 async fn unacknowledged_broadcasts_are_bounded() {
     let world = World::new().await;
-    let (fake, joined, _) = with_members(&world, 1).await;
+    let (fake, mut joined, _) = with_members(&world, 1).await;
+    joined.grant(1 << 40).await;
+    let connection = joined.connection.clone();
     let reading = tokio::spawn(async move {
-        let mut frames = next_stream(&joined.connection).await.unwrap();
+        let mut frames = next_stream(&connection).await.unwrap();
         while frames.next().await.is_some() {}
     });
     let session = world.a.shared().session(fake.name()).unwrap();
@@ -320,14 +327,18 @@ async fn unacknowledged_broadcasts_are_bounded() {
         assert!(session.messages().broadcast(&message, &[mailbox], &mut fates));
         fates.unwrap().list()[0].1
     };
-    for mailbox in 1..=MAX_PENDING_BROADCASTS as u64 {
-        while offer(mailbox % 1000) != Fate::Sent {
+    for n in 1..=MAX_PENDING_BROADCASTS as u64 {
+        assert_eq!(offer(n % 1000), Fate::Sent, "{n}");
+        if n % 1000 == 0 {
             // The send buffer to the peer must be emptied.
             sleep(Duration::from_millis(10)).await;
         }
     }
     sleep(secs(1)).await;
     assert_eq!(offer(1001), Fate::Full);
+    joined.control(ControlFrame::BroadcastAck { id: 1, closed: vec![] }).await;
+    assert!(joined.responds_to_ping(1).await);
+    assert_eq!([offer(1001), offer(1001)], [Fate::Sent, Fate::Full], "each ack makes space for one frame");
     reading.abort();
 }
 
@@ -337,11 +348,12 @@ async fn unacknowledged_broadcasts_are_bounded() {
 async fn unread_broadcast_acks_are_bounded() {
     let mut world = World::new().await;
     let fake = world.member("x@10.0.0.9:4370");
-    let joined = fake.join(&world.a).await;
+    let mut joined = fake.join(&world.a).await;
+    joined.take_credit().await;
     let mut stream = joined.open(&[StreamKind::Messages.to_byte()]).await;
     stream.write(&schema_frame(0, &number_schema())).await.unwrap();
     let to: Vec<_> = (0..4096).map(|mailbox| (1 << 40 | mailbox, 0)).collect();
-    for id in 0.. {
+    for id in 1.. {
         if stream.write(&broadcast_frame(id, 0, to.clone(), &[7])).await.is_err() {
             break;
         }

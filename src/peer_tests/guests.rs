@@ -19,8 +19,8 @@ use crate::transport::connection::CloseReason;
 use crate::transport::sim::Network;
 use crate::transport::tls::Tls;
 use crate::wire::{
-    CallFrame, CallHeader, CallSchema, CallSchemaRef, CallStatus, Capabilities, Capability, CloseCode, ControlFrame,
-    Frame, Hello, Purpose, RequestOptions, ResponseMode, SKIPPABLE, StreamKind, WireError,
+    CallFrame, CallHeader, CallSchema, CallSchemaRef, CallStatus, CloseCode, ControlFrame, Frame, Hello, Purpose,
+    RequestOptions, ResponseMode, SKIPPABLE, StreamKind, WireError,
 };
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -58,8 +58,6 @@ async fn join(fake: &Fake, node: &Node, modify: impl FnOnce(&mut Hello)) -> Resu
     let as_hidden = |hello: &mut Hello| {
         hello.purpose = Purpose::Hidden;
         hello.generation += node.stats().events.sessions_started;
-        hello.capabilities = Capabilities::OWN.bits();
-        hello.mailbox_limits = node.shared().local().mailbox_limits;
         modify(hello);
     };
     fake.join_as(node, as_hidden).await
@@ -86,9 +84,7 @@ fn frame(stream: u8, kind: u8) -> Vec<u8> {
 }
 
 async fn send(fake: &Fake, node: &Node, stream: u8, kind: u8) -> Option<CloseCode> {
-    // Each frame of flow control is valid with one of its two forms.
-    let lacking = if (0x30..=0x34).contains(&kind) { 0 } else { Capability::SharedCredit.bit() };
-    let mut joined = join(fake, node, |hello| hello.capabilities &= !lacking).await.unwrap();
+    let mut joined = join(fake, node, |_| {}).await.unwrap();
     let mut opened = match StreamKind::from_byte(stream) {
         Some(StreamKind::Control) => None,
         Some(StreamKind::Items) => Some(joined.connection.open_items().await.unwrap()),
@@ -142,7 +138,8 @@ async fn check_table(inputs: impl Iterator<Item = (u8, u8)>) {
 #[tokio::test(start_paused = true)]
 async fn gate_accepts_skips_or_refuses_frames() {
     check_table(
-        [(1, 0x06), (1, 0x0c), (1, 0x05), (1, 0x51), (3, 0x20), (3, 0x27), (2, 0x7f), (6, 0x3f), (7, 0x7f)].into_iter(),
+        [(1, 0x06), (1, 0x53), (1, 0x05), (1, 0x31), (1, 0x51), (3, 0x20), (3, 0x27), (2, 0x7f), (6, 0x3f), (7, 0x7f)]
+            .into_iter(),
     )
     .await;
 }

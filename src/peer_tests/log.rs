@@ -5,7 +5,7 @@ use std::assert_matches;
 use tracing::Level;
 
 use super::captured::Log;
-use super::fake::{message_frame, number_schema, schema_frame};
+use super::fake::{FREE_CREDIT, message_frame, number_schema, schema_frame};
 use super::*;
 use crate::wire::put_varint;
 
@@ -33,7 +33,7 @@ async fn frame_that_ends_a_session_is_logged_once() {
         rejected("a message of a schema that was not declared", &[MESSAGES, &message_frame(victim, 0, 0, &[7])]),
         rejected(
             "a message above its credit",
-            &[MESSAGES, &schema_frame(0, &number_schema()), &message_frame(victim, 0, 0, &vec![0; 64 << 10])],
+            &[MESSAGES, &schema_frame(0, &number_schema()), &message_frame(victim, 0, 0, &vec![0; FREE_CREDIT])],
         ),
         rejected("a frame that is too large", &[MESSAGES, &oversized]),
         rejected("malformed directory frame", &[DIRECTORY, &[0x1d; 100]]),

@@ -4,7 +4,6 @@
 //! process, so the measurement includes both sides.
 
 use std::assert_matches;
-use std::net::IpAddr;
 
 use bytes::Bytes;
 
@@ -12,11 +11,12 @@ use super::flood::resident_kib;
 use super::*;
 use crate::api::message::mailbox::Address;
 use crate::error::SendError;
+use crate::proto::hello::{Handshake, Input, LocalHello, Output, TlsContext};
 use crate::proto::peer::{SessionCounters, VerifiedPeer};
 use crate::proto::sessions::SessionId;
 use crate::wire::directory::DirectoryFrame;
 use crate::wire::directory::replication::{LogSummary, ReplicationFrame};
-use crate::wire::{Capabilities, NodeFlags, Purpose};
+use crate::wire::{FrameReader, MAX_HELLO, Mode};
 
 const KIB: usize = 1024;
 const MIB: usize = 1024 * KIB;
@@ -34,28 +34,31 @@ fn is_child() -> bool {
     std::env::var_os(ALONE).is_some()
 }
 
-fn peer(n: u64) -> VerifiedPeer {
-    VerifiedPeer {
-        #[cfg(feature = "guests")]
-        grant: None,
-        #[cfg(feature = "guests")]
-        gate_impairment: 0,
-        id: NodeId::new(NodeName::parse(&format!("n{n}@10.0.0.1")).unwrap(), 1),
-        fingerprint: [0; 32],
-        certificate: [0; 32],
-        source: IpAddr::from([10, 0, 0, 1]).into(),
-        counters: SessionCounters::default(),
-        addresses: vec![],
-        flags: NodeFlags::default(),
-        max_message: 16 << 20,
-        initial_window: 32 << 10,
-        max_flows: 8 << 10,
-        mailbox_limits: Default::default(),
-        capabilities: Capabilities::OWN,
-        accepts_named: true,
-        frame_budget: 1 << 20,
-        observed_address: None,
-        purpose: Purpose::Session,
+/// Returns a peer that has the settings of `node`, as the handshake reports it. All of them are on one host.
+fn peer(node: &Node, n: u64) -> VerifiedPeer {
+    let tls = || TlsContext {
+        exporter: [0; 32],
+        own_spki: [0; 32],
+        peer_spki: [0; 32],
+        peer_id: [0; 32],
+        peer_certificate: [0; 32],
+        peer_address: ([10, 0, 0, 1], 4370).into(),
+        mode: Mode::Pki,
+        own_key: None,
+        peer_keys: vec![],
+        check_name: Box::new(|_| Ok(())),
+    };
+    let id = NodeId::new(NodeName::parse(&format!("n{n}@10.0.0.1")).unwrap(), 1);
+    let local = LocalHello { id, ..node.shared().local() };
+    let (_, Output::Send(hello)) = Handshake::identify(local, tls(), SessionCounters::default()) else {
+        panic!("the dialler sends no HELLO")
+    };
+    let mut reader = FrameReader::new(MAX_HELLO);
+    reader.push(hello);
+    let frame = reader.next_frame().map(Option::unwrap);
+    match Handshake::respond(node.shared().local(), tls()).handle(Input::Frame(frame)).pop() {
+        Some(Output::Decide(peer)) => *peer,
+        other => panic!("{other:?}"),
     }
 }
 
@@ -433,7 +436,7 @@ async fn idle_sessions() {
         assert_eq!(session.buffer_capacity(), 0);
     }
     let before = resident_kib();
-    let sessions: Vec<_> = (0..SESSIONS).map(|n| a.shared().new_session(SessionId(n), &peer(n))).collect();
+    let sessions: Vec<_> = (0..SESSIONS).map(|n| a.shared().new_session(SessionId(n), &peer(a, n))).collect();
     let each = KIB as u64 * (resident_kib() - before) / SESSIONS;
     println!("an idle session takes {each} bytes");
     assert!(each < 4096, "{each}");
@@ -551,7 +554,7 @@ async fn unread_directory_frames_of_one_host_are_bounded() {
         })
     };
     let queue = |n: usize| {
-        let session = a.shared().new_session(SessionId(n as u64), &peer(n as u64));
+        let session = a.shared().new_session(SessionId(n as u64), &peer(&a, n as u64));
         let frames = (0..).take_while(|_| session.push_directory_frame(frame())).count();
         (session, frames * bytes)
     };

@@ -7,9 +7,7 @@ use super::fake::{
 use super::*;
 use crate::error::ConnectError;
 use crate::identity::HandshakeRole;
-use crate::wire::{
-    CallFrame, CallHeader, Capability, ControlFrame, MAX_CONTROL, MINOR, MessageStreamFrame, StreamKind,
-};
+use crate::wire::{CallFrame, CallHeader, ControlFrame, MAX_CONTROL, MINOR, MessageStreamFrame, StreamKind};
 
 /// A HELLO with another minor version, more capabilities, and additional fields at its end.
 fn newer_hello(
@@ -181,24 +179,22 @@ async fn exchange_for_a_minute(world: &mut World, fake: &Fake, joined: Joined) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn batches_are_sent_only_to_peers_that_accept_them() {
-    for capabilities in [0, Capability::Batches.bit()] {
-        let world = World::new().await;
-        let fake = world.member("x@10.0.0.9:4370");
-        let joined = fake.join_as(&world.a, |hello| hello.capabilities = capabilities).await.unwrap();
-        let remote = crate::id::MailboxId::new(fake.id.clone(), 1);
-        let remote = crate::api::message::mailbox::Address::<u64>::bound(remote, world.a.shared());
-        remote.send(0).await.unwrap();
-        (1..10).for_each(|n| remote.try_send(n).unwrap());
-        let mut frames = next_stream(&joined.connection).await.unwrap();
-        let (mut single, mut batched) = (0, 0);
-        while single + batched < 10 {
-            match MessageStreamFrame::decode(frames.next().await.unwrap()).unwrap() {
-                Some(MessageStreamFrame::Message(_)) => single += 1,
-                Some(MessageStreamFrame::Batch(batch)) => batched += batch.messages,
-                _ => {}
-            }
+async fn consecutive_messages_are_sent_in_batches() {
+    let world = World::new().await;
+    let fake = world.member("x@10.0.0.9:4370");
+    let joined = fake.join(&world.a).await;
+    let remote = crate::id::MailboxId::new(fake.id.clone(), 1);
+    let remote = crate::api::message::mailbox::Address::<u64>::bound(remote, world.a.shared());
+    remote.send(0).await.unwrap();
+    (1..10).for_each(|n| remote.try_send(n).unwrap());
+    let mut frames = next_stream(&joined.connection).await.unwrap();
+    let (mut single, mut batched) = (0, 0);
+    while single + batched < 10 {
+        match MessageStreamFrame::decode(frames.next().await.unwrap()).unwrap() {
+            Some(MessageStreamFrame::Message(_)) => single += 1,
+            Some(MessageStreamFrame::Batch(batch)) => batched += batch.messages,
+            _ => {}
         }
-        assert_eq!(batched > 0, capabilities == Capability::Batches.bit());
     }
+    assert!(batched > 0);
 }

@@ -11,9 +11,7 @@ use crate::id::MailboxId;
 use crate::transport::connection::Sender;
 use crate::wire::credit::MailboxLimits;
 use crate::wire::tests::greatest_numbers;
-use crate::wire::{
-    CallHeader, CallSchema, Capability, CloseCode, ControlFrame, DecodeFailure, StreamKind, put_packet, put_varint,
-};
+use crate::wire::{CallHeader, CallSchema, CloseCode, ControlFrame, DecodeFailure, StreamKind, put_packet, put_varint};
 
 /// A session of the attacker, and its open streams.
 struct Attack {
@@ -24,8 +22,8 @@ struct Attack {
 
 impl Attack {
     /// Starts a session, and sends the declarations that the frames refer to.
-    async fn start(attacker: &Fake, node: &Node, capabilities: u64) -> Self {
-        let joined = attacker.join_as(node, |hello| hello.capabilities = capabilities).await.unwrap();
+    async fn start(attacker: &Fake, node: &Node) -> Self {
+        let joined = attacker.join(node).await;
         let mut attack = Self { joined, streams: HashMap::new(), directory: 0 };
         attack.write(StreamKind::Messages, &schema_frame(3, &number_schema())).await;
         let call_schema = CallSchema { method: DOUBLE.name().to_owned(), schema: number_schema(), response: None };
@@ -78,18 +76,13 @@ impl Attack {
 #[tokio::test(start_paused = true)]
 #[cfg_attr(not(feature = "_slow-tests"), ignore = "slow")]
 async fn largest_numbers_in_frames_cause_no_panic() {
-    send_largest_numbers(0).await;
-    send_largest_numbers(Capability::SharedCredit.bit()).await;
-}
-
-async fn send_largest_numbers(capabilities: u64) {
     let started = std::time::Instant::now();
     let world = World::new().await;
     let attacker = world.member("x@10.0.0.9:4370");
     let (mut attack, mut frames, mut sessions) = (None, 0, 0);
     for (kind, frame) in greatest_numbers(&world.a.id()) {
         if attack.is_none() {
-            attack = Some(Attack::start(&attacker, &world.a, capabilities).await);
+            attack = Some(Attack::start(&attacker, &world.a).await);
             sessions += 1;
         }
         let is_open = attack.as_mut().unwrap().send(kind, &frame).await;

@@ -5,24 +5,23 @@ use std::assert_matches;
 use bytes::Bytes;
 
 use super::fake::{
-    Fake, Joined, broadcast_frame, call, call_frame, closed, control_frame, literal_schema, message_frame, next_stream,
+    FREE_CREDIT, Fake, Joined, MAX_VARINT, after_gaps, broadcast_batch_frame, broadcast_frame, call, call_frame,
+    closed, control_frame, frame, header, literal_schema, mailbox_call_frame, message_frame, next_stream,
     number_schema, open, schema_frame,
 };
 use super::*;
 use crate::session::outbox::{Body, OutgoingMessage};
 use crate::transport::connection::Sender;
+use crate::wire::credit::{CreditDemand, ReadReport, Tier};
 use crate::wire::{
-    CallFrame, CallHeader, CallSchema, CallSchemaRef, CallStatus, Capability, CloseCode, ControlFrame, MAX_CONTROL,
-    MAX_OVERHEAD, Schema, StreamKind, put_varint,
+    AttemptId, CallFrame, CallHeader, CallSchema, CallSchemaRef, CallStatus, CloseCode, ControlFrame, MAX_CONTROL,
+    MAX_OVERHEAD, MailboxCallHeader, ReplyFailure, Schema, StreamKind,
 };
 
 const MESSAGES: &[u8] = &[2];
 const CALLS: &[u8] = &[3];
 const LARGE_MESSAGE: &[u8] = &[4];
 const LARGE_CALL: &[u8] = &[5];
-
-/// The largest varint.
-const MAX_VARINT: u64 = (1 << 62) - 1;
 
 /// Data on one stream, and the close code with which the node ends the session.
 struct Attack {
@@ -47,17 +46,6 @@ fn too_large(name: &'static str, parts: &[&[u8]]) -> Attack {
 
 fn over_limit(name: &'static str, parts: &[&[u8]]) -> Attack {
     Attack { code: CloseCode::LIMIT_REACHED, down: DisconnectReason::LimitReached, ..violation(name, parts) }
-}
-
-/// Encodes a frame of any kind.
-fn frame(kind: u8, body: &[u8]) -> Vec<u8> {
-    [&header(kind, body.len() as u64)[..], body].concat()
-}
-
-fn header(kind: u8, len: u64) -> Vec<u8> {
-    let mut bytes = vec![kind];
-    put_varint(&mut bytes, len);
-    bytes
 }
 
 fn schema(id: u64) -> Vec<u8> {
@@ -104,13 +92,21 @@ async fn garbage_on_message_stream_ends_the_session() {
     let many_schemas: Vec<u8> = (0..4097).flat_map(|id| schema_frame(id, &tagged(&id.to_string()))).collect();
     let huge = header(0x11, (16 << 20) + MAX_OVERHEAD as u64 + 1);
     let batch = |number, bodies: &[u8]| frame(0x15, &[&[victim as u8, number, 0], bodies].concat());
+    let early = || message_frame(victim, 1, 0, &[7]);
+    let many_gaps: Vec<_> = (0..4097).map(|mailbox| (mailbox, 1)).collect();
     let attacks = vec![
         violation("malformed data", &[MESSAGES, &[0x1d; 100]]),
         violation("an empty message", &[MESSAGES, &frame(0x11, &[])]),
         violation("an empty traced message", &[MESSAGES, &frame(0x12, &[])]),
         violation("an empty schema", &[MESSAGES, &frame(0x10, &[])]),
         violation("a trace cut off", &[MESSAGES, &schema(0), &frame(0x12, &[1, 0, 0, 7, 7])]),
-        violation("an unknown frame", &[MESSAGES, &frame(0x16, &[])]),
+        violation("an unknown frame", &[MESSAGES, &frame(0x1f, &[])]),
+        violation("an empty call to a mailbox", &[MESSAGES, &frame(0x16, &[])]),
+        violation("a call of an undeclared schema", &[MESSAGES, &mailbox_call_frame(victim, 0, 0, &[7])]),
+        violation(
+            "a call that repeats a message number",
+            &[MESSAGES, &schema(0), &early(), &mailbox_call_frame(victim, 1, 0, &[7])],
+        ),
         violation("a frame of the control stream", &[MESSAGES, &control_frame(ControlFrame::Ping { seq: 1 })]),
         violation("a frame of calls", &[MESSAGES, &call(0, "double", 1000)]),
         violation("HELLO again", &[MESSAGES, &frame(0x01, &[0; 100])]),
@@ -124,7 +120,7 @@ async fn garbage_on_message_stream_ends_the_session() {
             "a repeated early message",
             &[MESSAGES, &schema(0), &message_frame(victim, 1, 0, &[7]), &message_frame(victim, 1, 0, &[7])],
         ),
-        violation("over credit", &[MESSAGES, &schema(0), &message_frame(victim, 1, 0, &vec![0; 64 << 10])]),
+        violation("over credit", &[MESSAGES, &schema(0), &message_frame(victim, 1, 0, &vec![0; FREE_CREDIT - 127])]),
         too_large("a message over the limit", &[MESSAGES, &huge]),
         too_large("a skippable frame over the limit", &[MESSAGES, &header(0x7f, 1 << 40)]),
         too_large("the maximum length", &[MESSAGES, &header(0x11, MAX_VARINT)]),
@@ -137,11 +133,11 @@ async fn garbage_on_message_stream_ends_the_session() {
         violation("a broadcast of an undeclared schema", &[MESSAGES, &broadcast_frame(1, 0, vec![(victim, 0)], &[7])]),
         violation(
             "a broadcast over credit",
-            &[MESSAGES, &schema(0), &broadcast_frame(1, 0, vec![(victim, 1)], &vec![0; (32 << 10) - 127])],
+            &[MESSAGES, &schema(0), &broadcast_frame(1, 0, vec![(victim, 1)], &vec![0; FREE_CREDIT - 127])],
         ),
         violation(
             "many broadcast messages over credit",
-            &[MESSAGES, &schema(0), &broadcast_frame(1, 0, (1..259).map(|number| (victim, number)).collect(), &[])],
+            &[MESSAGES, &schema(0), &broadcast_frame(1, 0, (1..=1537).map(|number| (victim, number)).collect(), &[])],
         ),
         violation(
             "a broadcast that repeats a message number",
@@ -163,9 +159,31 @@ async fn garbage_on_message_stream_ends_the_session() {
         violation("a batch without messages", &[MESSAGES, &schema(0), &batch(0, &[])]),
         violation("a truncated batch", &[MESSAGES, &schema(0), &batch(0, &[0, 1, 7, 0, 2, 7])]),
         violation("a batch of an undeclared schema", &[MESSAGES, &batch(0, &[0, 1, 7])]),
-        violation("a batch over credit", &[MESSAGES, &schema(0), &batch(1, &[0; 2 * 257])]),
+        violation("a batch over credit", &[MESSAGES, &schema(0), &batch(1, &[0; 2 * 1537])]),
         violation("batches that overlap", &[MESSAGES, &schema(0), &batch(2, &[0; 2]), &batch(1, &[0; 4])]),
         too_large("a batch over the limit", &[MESSAGES, &schema(0), &batch(0, &[0; 4094])]),
+        violation(
+            "a batch of broadcasts without messages",
+            &[MESSAGES, &schema(0), &broadcast_batch_frame(0, &[(victim, 1)], &[])],
+        ),
+        violation(
+            "a batch of broadcasts without receivers",
+            &[MESSAGES, &schema(0), &broadcast_batch_frame(0, &[], &[&[7]])],
+        ),
+        violation(
+            "receivers whose batches overlap",
+            &[MESSAGES, &schema(0), &broadcast_batch_frame(0, &[(victim, 1), (victim, 2)], &[&[7], &[7]])],
+        ),
+        too_large(
+            "a batch of broadcasts over the limit",
+            &[MESSAGES, &schema(0), &broadcast_batch_frame(0, &[(victim, 1)], &[&[0; 4095]])],
+        ),
+        violation("an empty list of gaps", &[MESSAGES, &schema(0), &frame(0x19, &[&[0], &early()[..]].concat())]),
+        violation("too many gaps", &[MESSAGES, &schema(0), &after_gaps(&many_gaps, early())]),
+        violation("gaps out of order", &[MESSAGES, &schema(0), &after_gaps(&[(2, 1), (1, 1)], early())]),
+        violation("gaps within gaps", &[MESSAGES, &schema(0), &after_gaps(&[(1, 1)], after_gaps(&[(2, 1)], early()))]),
+        violation("gaps before a skippable frame", &[MESSAGES, &after_gaps(&[(1, 1)], frame(0x7f, &[]))]),
+        violation("gaps before two frames", &[MESSAGES, &after_gaps(&[(1, 1)], [schema(0), schema(1)].concat())]),
         violation("a malformed large message", &[LARGE_MESSAGE, &[0x1d; 100]]),
         too_large("a large message over the limit", &[LARGE_MESSAGE, &schema(0), &huge]),
         too_large("a large message of the maximum length", &[LARGE_MESSAGE, &schema(0), &header(0x11, MAX_VARINT)]),
@@ -294,12 +312,21 @@ async fn garbage_on_control_stream_ends_the_session() {
     let mut world = World::new().await;
     let fake = world.member("x@10.0.0.9:4370");
     let victim = world.victim.id().serial();
-    let blocked = |limit| control_frame(ControlFrame::Blocked { mailbox: victim, seq: 1, sent: 0, limit });
-    let returned = |limit| control_frame(ControlFrame::CreditReturned { mailbox: victim, seq: 2, limit });
+    let demand = |first| {
+        let demand = CreditDemand { tier: Tier::Any, seq: 1, first, total: first };
+        control_frame(ControlFrame::SharedCreditWanted { demand })
+    };
+    let returned = |total| control_frame(ControlFrame::SharedCreditReturned { total });
     let attacks = vec![
         violation("malformed data", &[&[0x1d; 100]]),
         violation("HELLO_ACK again", &[&control_frame(ControlFrame::HelloAck)]),
         violation("an unknown frame", &[&frame(0x3f, &[])]),
+        violation("the unused type 0x03", &[&frame(0x03, &[1, 1, 1])]),
+        violation("the unused type 0x0a", &[&frame(0x0a, &[1, 1, 1])]),
+        violation("the unused type 0x0b", &[&frame(0x0b, &[1, 1])]),
+        violation("the unused type 0x0c", &[&frame(0x0c, &[])]),
+        violation("the unused type 0x3a", &[&frame(0x3a, &[1, 1, 1])]),
+        violation("the unused type 0x3b", &[&frame(0x3b, &[1, 1, 1])]),
         violation("an ack of an unknown broadcast", &[&frame(0x0e, &[1, 0])]),
         violation("an ack with trailing bytes", &[&frame(0x0e, &[1, 0, 0])]),
         violation("an empty ping", &[&frame(0x06, &[])]),
@@ -309,15 +336,17 @@ async fn garbage_on_control_stream_ends_the_session() {
             &[&frame(0x08, &[0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0])],
         ),
         too_large("a frame over the limit", &[&header(0x06, MAX_CONTROL as u64 + 1)]),
-        violation("credit beyond a message", &[&blocked((16 << 20) + (32 << 10) + 129)]),
-        violation("the maximum credit", &[&blocked(MAX_VARINT)]),
+        violation("credit beyond a message", &[&demand((16 << 20) + (64 << 10) + 129)]),
+        violation("the maximum credit", &[&demand(MAX_VARINT)]),
+        violation("an unknown tier", &[&frame(0x31, &[3, 1, 1, 1])]),
+        violation("an unknown state of a reader", &[&frame(0x33, &[1, 1, 0, 0, 0, 0, 5])]),
         violation(
             "more sent than asked for",
             &[&control_frame(ControlFrame::Blocked { mailbox: victim, seq: 1, sent: 2, limit: 1 })],
         ),
-        violation("an invalid boolean", &[&frame(0x0b, &[1, 2])]),
+        violation("an invalid boolean", &[&frame(0x3c, &[1, 2])]),
         violation("an unknown decode failure", &[&frame(0x0d, &[0, 1])]),
-        violation("more credit returned than granted", &[&blocked(1 << 20), &returned(MAX_VARINT)]),
+        violation("more credit returned than granted", &[&demand(1 << 20), &returned(MAX_VARINT)]),
     ];
     for Attack { name, bytes, code, down } in attacks {
         let mut joined = fake.join(&world.a).await;
@@ -375,6 +404,7 @@ async fn flood_of_unread_rejections_ends_the_session() {
     let fake = world.member("x@10.0.0.9:4370");
     for name in ["messages to unknown mailboxes", "BLOCKED for unknown mailboxes", "calls of an unknown method"] {
         let mut joined = fake.join(&world.a).await;
+        joined.take_credit().await;
         let mut messages = joined.open(&[MESSAGES, &schema(0)].concat()).await;
         let mut calls = joined.open(CALLS).await;
         let mut at = 1_000_000;
@@ -409,12 +439,11 @@ async fn flood_of_unread_rejections_ends_the_session() {
 #[tokio::test(start_paused = true)]
 #[cfg_attr(not(feature = "_slow-tests"), ignore = "slow")]
 async fn unread_reports_of_mailbox_calls_are_bounded() {
-    use crate::wire::{AttemptId, MailboxCallHeader};
     const FLOOD: u64 = 300_000;
     let mut world = World::new().await;
     let fake = world.member("x@10.0.0.9:4370");
     for calls in [10, FLOOD] {
-        let joined = fake.join_as(&world.a, |hello| hello.capabilities = Capability::MailboxCalls.bit()).await.unwrap();
+        let joined = fake.join(&world.a).await;
         sleep(secs(1)).await;
         let session = world.a.shared().session(fake.name()).unwrap();
         // Each call is dropped unread. Its report has more than 10 bytes.
@@ -456,9 +485,14 @@ async fn late_frames_are_ignored() {
     let mut joined = fake.join(&world.a).await;
     assert_eq!(world.next_event().await, SessionChange::Up(fake.id.clone()));
     for frame in [
-        ControlFrame::MaxData { mailbox: 77, seq: 1, limit: MAX_VARINT },
+        ControlFrame::MailboxRead {
+            mailbox: 77,
+            report: ReadReport { seq: 1, window: MAX_VARINT, ..ReadReport::default() },
+        },
         ControlFrame::MailboxClosed { mailbox: 77 },
-        ControlFrame::CreditReturned { mailbox: 77, seq: 1, limit: MAX_VARINT },
+        ControlFrame::SharedCreditReturned { total: 0 },
+        ControlFrame::BroadcastsReceived { total: MAX_VARINT },
+        ControlFrame::PauseStream { stream: MAX_VARINT, on: false },
         ControlFrame::Pong { seq: 77 },
         ControlFrame::Pong { seq: MAX_VARINT },
     ] {
@@ -467,7 +501,10 @@ async fn late_frames_are_ignored() {
     let calls = [
         CALLS,
         &call_frame(&CallHeader::Response { id: 7, call_schema: literal_schema("") }, &[1]),
-        &call_frame(&CallHeader::StreamItem { id: 7, number: MAX_VARINT, call_schema: literal_schema("") }, &[1]),
+        &call_frame(
+            &CallHeader::NoReply { id: AttemptId { serial: 7, attempt: 7 }, failure: ReplyFailure::MailboxClosed },
+            &[],
+        ),
         &call_frame(&CallHeader::End { id: MAX_VARINT, status: CallStatus::Panicked, items: 0 }, &[]),
         &call_frame(&CallHeader::End { id: 7, status: CallStatus::Ok, items: MAX_VARINT }, &[]),
         &call_frame(&CallHeader::MaxStreamData { id: 7, limit: MAX_VARINT }, &[]),
@@ -475,6 +512,8 @@ async fn late_frames_are_ignored() {
         &call_frame(&CallHeader::Cancel { id: MAX_VARINT }, &[]),
     ];
     let mut stream = joined.open(&calls.concat()).await;
+    let item = CallHeader::StreamItem { id: 7, number: MAX_VARINT, call_schema: literal_schema("") };
+    let _items = joined.open_items(&call_frame(&item, &[1])).await;
     assert!(joined.responds_to_ping(1).await);
 
     // A call with an id that is in use does not start a second call, and a cancel ends the first.
@@ -580,16 +619,22 @@ async fn stopped_control_stream_ends_the_session() {
 
 /// A peer gets no streams that the node does not read, because it could fill them.
 #[tokio::test(start_paused = true)]
-async fn peer_cannot_open_second_bidirectional_stream() {
+async fn bidirectional_streams_after_the_handshake_are_only_for_items() {
     let mut world = World::new().await;
     let fake = world.member("x@10.0.0.9:4370");
     let Joined { connection, control, frames, hello: _, _handshake_stream } = fake.join(&world.a).await;
     let (send, _recv) = _handshake_stream;
     send.finish();
     sleep(secs(1)).await;
-    assert!(timeout(secs(10), connection.open_control()).await.is_err());
-    connection.close_as(0, b"");
-    world.expect_up_then_down(&fake.id, DisconnectReason::Disconnected, "normal close").await;
+    let mut streams = Vec::new();
+    while let Ok(stream) = timeout(secs(1), connection.open_control()).await {
+        streams.push(stream.unwrap());
+        assert!(streams.len() <= 8);
+    }
+    // The node reads even the last one.
+    streams.last_mut().unwrap().0.write(MESSAGES).await.unwrap();
+    assert_eq!(closed(&connection).await.code, CloseCode::PROTOCOL_VIOLATION);
+    world.expect_up_then_down(&fake.id, DisconnectReason::ProtocolViolation, "another kind").await;
     drop((control, frames));
     world.assert_unharmed().await;
 }
@@ -608,9 +653,10 @@ async fn close_reason_of_peer_is_reported() {
     ]) {
         let mut fake = world.member("x@10.0.0.9:4370");
         fake.id = NodeId::new(fake.name().clone(), id);
-        let joined = fake.join(&world.a).await;
+        let mut joined = fake.join(&world.a).await;
         assert_eq!(world.next_event().await, SessionChange::Up(fake.id.clone()));
-        // The fake peer reads nothing, so the node is blocked in the middle of a stream.
+        joined.grant(1 << 40).await;
+        // The fake peer reads no messages, so the node is blocked in the middle of a stream.
         let session = world.a.shared().session(fake.name()).unwrap();
         let number = session.messages().declare(&number_schema());
         for mailbox in 0..400 {
@@ -625,6 +671,7 @@ async fn close_reason_of_peer_is_reported() {
             });
             sleep(Duration::from_millis(20)).await;
         }
+        assert!(session.with_outbox(|outbox| outbox.buffered().0) > 0, "the writer is blocked");
         joined.connection.close_as(code.0.into(), b"");
         assert_eq!(world.next_event().await, down(&fake.id, reason), "{code:?}");
         drop((joined, fake));
