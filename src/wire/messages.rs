@@ -94,6 +94,9 @@ layouts! {
     }
 }
 
+/// Size in bytes up to which a list of recipients or gaps is not worth a copy of the body behind it.
+const MAX_KEPT_LIST: usize = 1024;
+
 const SCHEMA: u8 = 0x10;
 const MESSAGE: u8 = 0x11;
 const TRACED_MESSAGE: u8 = 0x12;
@@ -176,12 +179,23 @@ impl BroadcastHeader {
         if !(1..=MAX_BROADCAST_RECIPIENTS as u64).contains(&count) {
             return Err(WireError::Value("number of recipients"));
         }
+        let size = body.len();
         // Allocate no more than the received bytes can fill.
-        if (body.len() as u64) < 2 * count {
+        if (size as u64) < 2 * count {
             return Err(WireError::Truncated);
         }
         let to = (0..count).map(|_| Ok((take_varint(body)?, take_varint(body)?))).collect::<Result<_, WireError>>()?;
+        release_list(size - body.len(), body);
         Ok(Self { id, schema, trace, to })
+    }
+}
+
+/// Copies the rest of a frame if it is small beside the list of `size` bytes before it. An unread message would otherwise keep
+/// that list in memory, although gaps and closed recipients keep no credit.
+#[inline]
+fn release_list(size: usize, rest: &mut Bytes) {
+    if size > MAX_KEPT_LIST.max(rest.len() / 4) {
+        *rest = Bytes::copy_from_slice(rest);
     }
 }
 

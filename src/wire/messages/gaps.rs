@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use super::AFTER_GAPS;
+use super::{AFTER_GAPS, release_list};
 use crate::wire::layout::{Wire, layouts};
 use crate::wire::primitives::{take_u8, take_varint};
 use crate::wire::{Frame, MAX_BROADCAST_RECIPIENTS, WireError, put_varint};
@@ -43,6 +43,7 @@ pub(super) fn unwrap(mut body: Bytes) -> Result<(Vec<Gap>, Frame), WireError> {
     if !(1..=MAX_BROADCAST_RECIPIENTS as u64).contains(&count) {
         return Err(WireError::Value("number of gaps"));
     }
+    let size = body.len();
     let gaps: Vec<_> = (0..count).map(|_| Gap::take(&mut body)).collect::<Result<_, _>>()?;
     if !gaps.is_sorted_by_key(|gap| gap.mailbox) {
         return Err(WireError::Value("order of gaps"));
@@ -52,5 +53,6 @@ pub(super) fn unwrap(mut body: Bytes) -> Result<(Vec<Gap>, Frame), WireError> {
     if kind == AFTER_GAPS || length != body.len() as u64 {
         return Err(WireError::Value("frame after gaps"));
     }
+    release_list(size - body.len(), &mut body);
     Ok((gaps, Frame { kind, body }))
 }
