@@ -65,7 +65,7 @@ use crate::error::ConfigError;
 /// | [`max_handlers`](Self::max_handlers) | A changed value also limits the streaming calls, unless [`rpc.max_streams`](RpcConfig::max_streams) is set. |
 /// | [`rpc.max_handlers_per_peer`](RpcConfig::max_handlers_per_peer) | A changed value also limits the streaming calls of a peer, unless [`rpc.max_streams_per_peer`](RpcConfig::max_streams_per_peer) is set. |
 /// | [`quic.send_window`](QuicConfig::send_window), and the budgets in [`flow_control`](Self::flow_control) | A changed value overrides its share of [`memory_budget`](Self::memory_budget). |
-/// | [`flow_control.max_mailboxes_per_peer`](FlowControlConfig::max_mailboxes_per_peer) | A changed value applies to all peers, whereas the default limits only peers before version 0.1.3 to that number. |
+/// | [`flow_control.max_mailboxes_per_peer`](FlowControlConfig::max_mailboxes_per_peer) | A changed value is the limit, whereas the default value 8192 stands for 2^20. |
 /// | [`flow_control.initial_window`](FlowControlConfig::initial_window) | With a lowered value, a mailbox takes only its window from another node, instead of its whole capacity. |
 /// | [`flow_control.max_window`](FlowControlConfig::max_window) | A value below [`mailbox_capacity_bytes`](FlowControlConfig::mailbox_capacity_bytes) lowers that capacity for the messages of other nodes. |
 /// | [`flow_control.send_buffer_size`](FlowControlConfig::send_buffer_size) | With a lowered value, broadcasts and `try_send` queue only twice this size. |
@@ -131,8 +131,8 @@ pub struct Config {
     /// messages may take 16 MiB, which is enough for one small broadcast to 100,000 members. With a sum of 128 MiB and
     /// messages of up to 4 MiB, one host can send on about 1,200 streams, and have 2.5 MB in flight.
     ///
-    /// The sum also lowers `quic.send_window`, `flow_control.window_budget_per_peer` and
-    /// `flow_control.large_message_budget_per_peer`, except for the mailbox credit of peers from version 0.1.3 on.
+    /// The sum also lowers `quic.send_window`, and the memory for the incomplete frames of one peer, which
+    /// `flow_control.large_message_budget_per_peer` sizes.
     ///
     /// # The budgets
     /// The sum is divided among the budgets in proportion to the column "parts", except that large requests, large

@@ -15,14 +15,15 @@ use crate::api::node::handle::Node;
 use crate::id::{MailboxId, NodeId};
 use crate::names::Group;
 use crate::proto::flow::{
-    Buffer, CreditPool, FlowSender, InboundLimits, MESSAGE_OVERHEAD, ReceivedMessages, SendRequest, SendResult,
-    per_flow,
+    Buffer, CreditPool, FlowReceiver, FlowSender, InboundLimits, MESSAGE_OVERHEAD, ReceivedMessages, SendRequest,
+    SendResult,
 };
 use crate::proto::registry::{NameChangeReason, NameOwner};
 use crate::proto::replication::ChangeCause;
 use crate::shared::method_stats::{MethodCounters, Verdict};
 use crate::views::groups::GroupMember;
 use crate::wire::batch::{MAX_BATCH_SIZE, MessageWriter};
+use crate::wire::credit::MailboxLimits;
 use crate::wire::{FrameReader, MessageHeader, MessageStreamFrame};
 
 /// Simulator of large clusters.
@@ -83,8 +84,9 @@ pub fn split(flow: &Bytes, piece: usize) -> usize {
 /// Both ends of the flows of a session, without a connection between them.
 pub struct Flows {
     sender: FlowSender<()>,
-    receiver: per_flow::Receiver<()>,
+    receiver: FlowReceiver<()>,
     pool: CreditPool,
+    start: std::time::Instant,
 }
 
 impl Default for Flows {
@@ -92,15 +94,16 @@ impl Default for Flows {
         let limits = InboundLimits {
             window: 32 << 10,
             max_window: 4 << 20,
-            max_flows: 8192,
             max_message: 16 << 20,
             max_windows: 32 << 20,
             max_large: 32 << 20,
+            capacity: MailboxLimits { messages: 1024, bytes: 4 << 20, flows: 8192 },
         };
         Self {
-            sender: FlowSender::new(limits.window, limits.max_flows, 1 << 20, 1 << 20),
-            receiver: per_flow::Receiver::new(0, limits),
+            sender: FlowSender::new(limits.window, limits.capacity, 1 << 20, 1 << 20),
+            receiver: FlowReceiver::new(0, limits),
             pool: CreditPool::new(1 << 30, 1 << 30),
+            start: crate::util::clock::now(),
         }
     }
 }
@@ -110,7 +113,6 @@ impl Flows {
     pub fn message(&mut self, mailbox: u64, body: usize) {
         let mut outputs = Vec::new();
         let mut ready = Vec::new();
-        let mut grants = Vec::new();
         let offer = SendRequest::new(mailbox, body, Buffer::Small, false);
         let SendResult::Accepted(number) = self.sender.offer(offer, || (), &mut outputs) else {
             unreachable!("credit comes back at once")
@@ -119,9 +121,13 @@ impl Flows {
         self.sender.written(cost, Buffer::Small, &mut outputs);
         let arrived = ReceivedMessages { mailbox, number, messages: 1, cost, body: None, item: () };
         self.receiver.receive(arrived, &mut ready).expect("the sender obeys the limits");
-        self.receiver.consumed(mailbox, cost, &mut self.pool, &mut grants);
-        for grant in grants {
-            self.sender.on_max_data(grant, &mut outputs);
+        self.receiver.read(mailbox, 1, cost);
+        let settled = self.receiver.settle(&mut self.pool);
+        for (mailbox, report) in settled.reports {
+            self.sender.on_report(mailbox, report, self.start, &mut outputs);
+        }
+        for grant in settled.grants.into_iter().flatten() {
+            self.sender.on_grant(grant, self.start, &mut outputs);
         }
     }
 }

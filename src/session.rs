@@ -36,9 +36,8 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::{Notify, Semaphore};
 
-use crate::codec::NAMED;
 use crate::config::{Config, Limits};
-use crate::error::{CodecError, ConnectError, DisconnectReason};
+use crate::error::{ConnectError, DisconnectReason};
 use crate::id::{NodeId, NodeName, Source};
 #[cfg(feature = "guests")]
 use crate::identity::guest::Grant;
@@ -67,9 +66,7 @@ use crate::transport::Connection;
 use crate::util::budget::MemoryShare;
 use crate::util::sync::lock;
 use crate::wire::directory::DirectoryFrame;
-use crate::wire::{
-    CallStatus, Capabilities, Capability, CloseCode, DecodeFailure, MAX_OVERHEAD, NodeFlags, Purpose, Schema,
-};
+use crate::wire::{CallStatus, CloseCode, DecodeFailure, MAX_OVERHEAD, NodeFlags, Purpose, Schema};
 
 /// Upper bound for the memory of a schema or method that a peer declares, without its names and shapes, in bytes.
 const DECLARATION_COST: usize = 256;
@@ -175,10 +172,6 @@ pub(crate) struct Session {
     /// Notified when the inbox starts to watch mailboxes.
     watching: Notify,
     calls: SessionCalls,
-    /// Capabilities of the peer.
-    pub(crate) capabilities: Capabilities,
-    /// Whether the peer reads named bodies, and reads other shapes as serde_json would.
-    pub(crate) accepts_named: bool,
     /// Memory that the peer has for incomplete frames of this node, in bytes.
     pub(crate) frame_budget: usize,
     pub(crate) readers: Arc<Readers>,
@@ -234,10 +227,7 @@ impl Session {
         node: Weak<dyn SessionNode>,
     ) -> Arc<Self> {
         let outbox = Outbox::new(config, limits, peer, budgets);
-        let calls = CallQueue::new(
-            config.quic.call_streams,
-            SentSchemas::new(peer.capabilities.has(Capability::Shapes), config.strict_names),
-        );
+        let calls = CallQueue::new(config.quic.call_streams, SentSchemas::new(config.strict_names));
         let blocked_meter = BlockedMeter::new(peer.id.clone());
         Arc::new(Self {
             id,
@@ -261,17 +251,9 @@ impl Session {
             broadcasts_waiting: AtomicUsize::new(0),
             held_bytes: outbox.held_bytes(),
             sending: Mutex::new(Sending { outbox, calls, connection: None, is_requested: false }),
-            inbox: Mutex::new(Inbox::new(
-                id,
-                config,
-                limits,
-                peer.capabilities,
-                budgets.small_frames.empty_share(peer.source),
-            )),
+            inbox: Mutex::new(Inbox::new(id, config, limits)),
             watching: Notify::new(),
             calls: SessionCalls::new(config, limits, &blocked_meter),
-            capabilities: peer.capabilities,
-            accepts_named: peer.accepts_named,
             frame_budget: peer.frame_budget,
             readers: Readers::new(
                 budgets.readers.empty_share(peer.source),
@@ -497,7 +479,7 @@ impl Session {
         let mailboxes = inbox.flows.mailboxes();
         let mut pool = lock(&self.budgets.credit);
         inbox.flows.end(&mut pool);
-        let change = PoolChange::of(&mut pool);
+        let change = PoolChange::of(&pool);
         drop(pool);
         drop(inbox);
         lock(&self.directory).end();
@@ -660,12 +642,6 @@ impl Session {
     }
 
     // Used by connections to receive.
-
-    /// Returns an error if the peer lacks the codec of a schema.
-    #[inline]
-    pub(crate) fn check_codec(&self, schema: &Schema) -> Result<(), CodecError> {
-        if schema.codec == NAMED && !self.accepts_named { Err(CodecError::UnknownCodec(NAMED)) } else { Ok(()) }
-    }
 
     /// Reserves memory for a schema that the peer declares, and `more` bytes, until the session is dropped. The plans for
     /// its shape use the same budget.

@@ -209,7 +209,6 @@ impl Shared {
             addresses: self.addresses.clone(),
             flags: self.flags,
             initial_window: self.config.flow_control.initial_window as u32,
-            max_flows: self.config.flow_control.max_mailboxes_per_peer as u32,
             mailbox_limits: (&self.limits).into(),
             frame_budget: self.config.flow_control.large_message_budget_per_peer,
             purpose: self.purpose,

@@ -8,7 +8,6 @@
 //! [RFC 9000, section 16]: https://www.rfc-editor.org/rfc/rfc9000#section-16
 
 mod calls;
-mod capabilities;
 mod control;
 pub(crate) mod credit;
 pub(crate) mod directory;
@@ -31,9 +30,8 @@ use bytes::Bytes;
 pub(crate) use self::calls::{
     CallFrame, CallHeader, CallSchemaRef, CallStatus, ReplyFailure, RequestOptions, ResponseMode,
 };
-pub(crate) use self::capabilities::{Capabilities, Capability};
 pub(crate) use self::control::{ControlFrame, DecodeFailure, DialBackStatus, MAX_CANDIDATES, RelayMode, RelayStatus};
-pub(crate) use self::hello::{Hello, MINOR, Mode, NodeFlags, Purpose, frame_budget_capability};
+pub(crate) use self::hello::{CAPABILITIES, Hello, MINOR, Mode, NodeFlags, Purpose, frame_budget_capability};
 pub(crate) use self::messages::{
     AttemptId, BroadcastFrame, BroadcastHeader, MailboxCallHeader, MessageFrame, MessageHeader, MessageStreamFrame,
     batch, gaps, put_call_message_head, put_message_head, put_schema,
@@ -84,6 +82,8 @@ pub(crate) enum WireError {
     Value(&'static str),
     #[error("unknown frame type {0:#04x}")]
     UnknownFrame(u8),
+    #[error("minor version {0} is too old")]
+    OldVersion(u16),
 }
 
 /// Application close codes, sent in QUIC's CONNECTION_CLOSE.
@@ -157,7 +157,7 @@ pub(crate) enum StreamKind {
     Membership,
     /// Frames about names, groups and monitors, numbered across all connections of the session.
     Directory,
-    /// The streamed requests or responses of one call, between nodes with [`Capability::Streams`]. This is a bidirectional
+    /// The streamed requests or responses of one call. This is a bidirectional
     /// stream that is used one way. It is reset when the receiver does not need it any more.
     Items,
 }

@@ -190,7 +190,7 @@ impl<T: Message> TopicSubscriber<T> {
     fn poll_next(&mut self, context: &mut Context<'_>) -> Poll<Option<Publication<T>>> {
         while let Some(QueuedPublication { from, body, missed }) = ready!(self.queue.poll_next(context)) {
             self.missed += missed;
-            let opened = self.shapes.open(&from, body);
+            let opened = self.shapes.open(body);
             let read = |slot: &mut dyn Slot| {
                 read_publication(&self.shared, self.topic.name(), &from, opened, type_info::<T>(), slot)
             };

@@ -22,7 +22,7 @@ use crate::shared::Shared;
 use crate::shared::method_stats::MethodStats;
 use crate::util::clock::now;
 use crate::util::sync::lock;
-use crate::wire::{Capability, DecodeFailure};
+use crate::wire::DecodeFailure;
 
 /// Statistics of a node since its start, from [`Node::stats`](crate::Node::stats).
 ///
@@ -218,9 +218,6 @@ pub struct PeerStats {
     /// Whether a relay carries the packets of a direct connection, because its path fails. If that lasts for some seconds, a
     /// relayed connection replaces it.
     pub is_detoured: bool,
-    /// Whether the peer has declared in its handshake that it reads fields and variants by name. Otherwise both nodes read
-    /// the values of each other by position.
-    pub reads_by_name: bool,
 }
 
 /// Route of the packets between two nodes.
@@ -368,7 +365,6 @@ pub(crate) fn peer_stats(shared: &Shared, session: &Arc<Session>, traffic: Traff
             version: rejected(DecodeFailure::Version),
             malformed: rejected(DecodeFailure::Malformed),
         },
-        reads_by_name: session.capabilities.has(Capability::Shapes),
         queues: session.queues(),
         pending_calls: session.calls().waiting(),
         pending_streams: session.calls().streams(),

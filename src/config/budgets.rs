@@ -18,7 +18,7 @@ const MIN_PART: usize = 2 * MIB;
 pub(crate) enum Pool {
     /// Unread messages and their credit. Without it, only mailboxes that are being read get more.
     MailboxWindows,
-    /// Reserves for those mailboxes, and messages of older peers that exceed their window. Without it, they wait.
+    /// Reserves for those mailboxes. Without it, they wait.
     LargeMessages,
     /// Growth of the windows of streams up to `rpc.stream_window`. Without it, they stay small.
     StreamWindows,
@@ -164,7 +164,7 @@ mod tests {
     fn changed_settings_override_the_memory_budget() {
         let mut config = config(104 * MIB, MIB);
         let scaled = config.clone().with_scaled_budgets();
-        assert_eq!(scaled.flow_control.window_budget_per_peer, 2 * MIB);
+        assert_eq!(scaled.flow_control.window_budget_per_peer, 64 * MIB);
         assert_eq!(scaled.flow_control.large_message_budget_per_peer, MIB);
         assert_eq!(scaled.quic.send_window as usize, 2 * MIB);
         config.flow_control.large_message_budget = 16 * MIB;

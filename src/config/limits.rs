@@ -9,19 +9,23 @@ use super::check::MIB;
 const DEFAULT_MAX_STREAMS: usize = 32 * 1024;
 const DEFAULT_MAX_STREAMS_PER_PEER: usize = 16 * 1024;
 
-/// Default number of mailboxes to which a session with shared credit may send. No node has more group memberships.
-const MAX_SHARED_FLOWS: usize = 1 << 20;
+/// Default number of mailboxes to which a session may send. No node has more group memberships.
+const DEFAULT_MAX_FLOWS: usize = 1 << 20;
 
 /// Effective limits of a node. Sizes are in bytes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Limits {
     pub(crate) calls: CallLimits,
     pub(crate) calls_per_peer: CallLimits,
-    /// For a peer with shared credit. [`Config::memory_budget`] does not lower them, because readers that wait have a reserve.
-    pub(crate) shared: CreditLimits,
-    /// For a peer before version 0.1.3.
-    pub(crate) per_flow: CreditLimits,
-    /// Number and size of the messages that a peer with shared credit may have in a mailbox, regardless of its window.
+    /// Number of mailboxes to which one peer may send.
+    pub(crate) flows: usize,
+    /// Memory for the unread messages of one peer, and its reserve for mailboxes that are being read.
+    /// [`Config::memory_budget`] does not lower them, because readers that wait have a reserve of their own.
+    pub(crate) window_budget_per_peer: usize,
+    pub(crate) reserve_per_peer: usize,
+    /// Memory for the incomplete frames of one peer.
+    frames_per_peer: usize,
+    /// Number and size of the messages that a peer may have in a mailbox, regardless of its window.
     pub(crate) mailbox_messages: usize,
     pub(crate) mailbox_size: usize,
     /// Whether the messages that a session holds may use `burst_memory`.
@@ -49,14 +53,6 @@ pub(crate) struct CallLimits {
     /// Streams of queues, feeds and watches.
     pub(crate) library_streams: usize,
     pub(crate) request_memory: usize,
-}
-
-/// Limits for the messages of one peer.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct CreditLimits {
-    pub(crate) flows: usize,
-    pub(crate) window_budget: usize,
-    pub(crate) large_message_budget: usize,
 }
 
 /// A setting above its default that results in a lower limit than the default does.
@@ -112,7 +108,7 @@ impl PeerBudget {
         let Setting { value, default } = Setting::of(config, field);
         let peers = pool.setting(&Config::default().flow_control) / default;
         let share = default.min(pools[pool as usize] / peers);
-        // The result of `Node::config` contains the share, and must give another node the same limits.
+        // A stored result of `Node::config` may contain the share, and must give another node the same limits.
         if config.memory_budget.is_some() && (value == default || value == share) {
             Self { scaled: share, unscaled: default }
         } else {
@@ -159,16 +155,10 @@ impl Limits {
         Self {
             calls,
             calls_per_peer,
-            shared: CreditLimits {
-                flows: flows.changed().unwrap_or(MAX_SHARED_FLOWS),
-                window_budget: windows.unscaled,
-                large_message_budget: large.unscaled,
-            },
-            per_flow: CreditLimits {
-                flows: flows.value,
-                window_budget: windows.scaled,
-                large_message_budget: large.scaled,
-            },
+            flows: flows.changed().unwrap_or(DEFAULT_MAX_FLOWS),
+            window_budget_per_peer: windows.unscaled,
+            reserve_per_peer: large.unscaled,
+            frames_per_peer: large.scaled,
             mailbox_messages: if has_small_window { 0 } else { config.mailbox_capacity },
             mailbox_size: flow_control.mailbox_capacity_bytes.min(flow_control.max_window),
             holds_bursts: !Setting::of(config, |it| it.flow_control.send_buffer_size).is_lowered(),
@@ -190,8 +180,7 @@ impl Config {
     /// Lowers the unchanged budgets per peer to their usual shares of the pools of [`Config::memory_budget`].
     pub(crate) fn with_scaled_budgets(mut self) -> Self {
         let limits = Limits::resolve(&self);
-        self.flow_control.window_budget_per_peer = limits.per_flow.window_budget;
-        self.flow_control.large_message_budget_per_peer = limits.per_flow.large_message_budget;
+        self.flow_control.large_message_budget_per_peer = limits.frames_per_peer;
         self.quic.send_window = limits.send_window as u32;
         self
     }
@@ -218,9 +207,9 @@ impl Config {
             ),
             check(
                 "flow_control.max_mailboxes_per_peer",
-                "remove this setting, unless peers before version 0.1.3 need it",
+                "remove this setting",
                 |it| &mut it.flow_control.max_mailboxes_per_peer,
-                |it| it.shared.flows,
+                |it| it.flows,
             ),
             check(
                 "flow_control.window_budget",

@@ -131,12 +131,10 @@ impl<'a> DeliveryPass<'a> {
         if size > self.shared.config.max_message_size {
             return Err(CloseCode::FRAME_TOO_LARGE);
         }
-        let credit = self.inbox.flows.shared().map(|flows| flows.start_broadcast(size as u64)).transpose();
+        let credit = self.inbox.flows.start_broadcast(size as u64);
         let credit = credit.map_err(|violation| self.session.messages().on_flow_violation(violation))?;
-        let result = self.recipients(frame, batch_len, size, credit.as_ref());
-        if let Some((flows, credit)) = self.inbox.flows.shared().zip(credit) {
-            flows.end_broadcast(credit);
-        }
+        let result = self.recipients(frame, batch_len, size, &credit);
+        self.inbox.flows.end_broadcast(credit);
         result
     }
 
@@ -145,7 +143,7 @@ impl<'a> DeliveryPass<'a> {
         frame: BroadcastFrame,
         batch_len: Option<usize>,
         size: usize,
-        credit: Option<&BodyCredit>,
+        credit: &BodyCredit,
     ) -> Result<(), CloseCode> {
         let bodies = detach(frame.body);
         let BroadcastHeader { id, schema, trace, to } = frame.head;
@@ -155,15 +153,14 @@ impl<'a> DeliveryPass<'a> {
             let head = MessageHeader { mailbox, number, schema, trace };
             let mut batch = self.batch(&head, None, bodies.clone(), batch_len)?;
             batch.is_broadcast = true;
-            let is_taken = self.receive(head, batch, size, credit.cloned())?;
+            let is_taken = self.receive(head, batch, size, Some(credit.clone()))?;
             self.count(is_taken, messages, |received| received.copies(messages, size as u64));
             if !is_taken {
                 closed.push(mailbox);
             }
         }
         self.inbox.broadcasts += messages * to.len() as u64;
-        // A peer without shared credit expects an ack for each frame.
-        if id != BroadcastHeader::NO_ACK || credit.is_none() {
+        if id != BroadcastHeader::NO_ACK {
             self.delivered.push((id, closed));
         }
         Ok(())
@@ -217,14 +214,11 @@ impl<'a> DeliveryPass<'a> {
             if inbox.flows.reject(mailbox) {
                 self.closes.push(mailbox);
             }
-            if let Some(flows) = inbox.flows.shared() {
-                flows.discard(messages, cost, body).map_err(violated)?;
-            }
+            inbox.flows.discard(messages, cost, body).map_err(violated)?;
             return Ok(false);
         }
         let arrived = flow::ReceivedMessages { mailbox, number, messages, cost, body, item: batch };
         inbox.flows.receive(arrived, &mut inbox.ready).map_err(violated)?;
-        self.session.messages().reserve_for_reordered(inbox)?;
         Ok(true)
     }
 

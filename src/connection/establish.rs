@@ -203,6 +203,7 @@ pub(crate) async fn accept(shared: Arc<Shared>, id: ConnectionId, arrival: Incom
             ConnectError::Auth(error) => shared.event_log.connection_rejected(&address, error),
             error @ (ConnectError::HandshakeTimeout
             | ConnectError::ProtocolViolation
+            | ConnectError::UnsupportedVersion
             | ConnectError::Overloaded
             | ConnectError::MemberListFull
             | ConnectError::PeerOverloaded) => {

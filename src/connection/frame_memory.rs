@@ -10,7 +10,7 @@ use super::ConnectionDriver;
 use super::pauses::pause;
 use crate::transport::connection::Receiver;
 use crate::util::budget::MemoryShare;
-use crate::wire::{Capability, CloseCode, StreamKind};
+use crate::wire::{CloseCode, StreamKind};
 
 /// Largest frame that uses the budget for small frames, in bytes. While many hosts fill that budget, it takes
 /// [`SpareMemory`] or waits. If the host of the peer has used up its own part, the connection is closed.
@@ -124,7 +124,7 @@ pub(super) async fn without_reading<T>(
         if first == 0 {
             sleep(WIDEN_INTERVAL).await;
         }
-        let pausable = (first > 0 && driver.session.capabilities.has(Capability::FlowReports)).then(|| stream.id());
+        let pausable = (first > 0).then(|| stream.id());
         tokio::join!(make_room(driver, pausable, first.max(FIRST_STEP), max), stream.hold(max)).0
     };
     tokio::select! {

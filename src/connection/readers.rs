@@ -28,8 +28,8 @@ use crate::util::sync::lock;
 use crate::util::tasks::SpawnBoxed;
 use crate::wire::directory::{MAX_NUMBERED, is_background, numbered};
 use crate::wire::{
-    Capability, CloseCode, ControlFrame, Frame, FrameReader, MAX_CONTROL, MAX_DECLARATION, MAX_OVERHEAD,
-    MessageStreamFrame, SKIPPABLE, StreamKind, packet,
+    CloseCode, ControlFrame, Frame, FrameReader, MAX_CONTROL, MAX_DECLARATION, MAX_OVERHEAD, MessageStreamFrame,
+    SKIPPABLE, StreamKind, packet,
 };
 
 /// An incomplete frame above this size takes a part of the budgets. Smaller ones are bounded by the number of streams.
@@ -89,11 +89,10 @@ pub(super) async fn accept_streams(driver: Arc<ConnectionDriver>, control: Optio
     let mut allowed = 0;
     let reader = Reader::new(stream, frames, config.frame_timeout, driver.clone());
     readers.spawn_boxed(read(reader, StreamKind::Control).in_current_span());
-    let accepts_items = driver.session.capabilities.has(Capability::Streams);
     let mut next_items = pin!(accept_items(&driver, config.stream_timeout));
     loop {
         let needed = allowed_item_streams(item_readers.len(), driver.session.calls().open());
-        if accepts_items && allowed != needed {
+        if allowed != needed {
             allowed = needed;
             driver.connection.allow_item_streams(allowed);
         }
@@ -107,7 +106,7 @@ pub(super) async fn accept_streams(driver: Arc<ConnectionDriver>, control: Optio
                 let is_valid = |kind| !matches!(kind, StreamKind::Control | StreamKind::Items);
                 readers.spawn(read_new(driver.clone(), stream, timeouts, is_valid).in_current_span());
             }
-            (stream, memory) = &mut next_items, if accepts_items => {
+            (stream, memory) = &mut next_items => {
                 next_items.set(accept_items(&driver, config.stream_timeout));
                 // The first byte may wait behind all calls, and the stream may be quiet after it anyway.
                 let reading = read_new(driver.clone(), stream, (LONGEST, config.frame_timeout), |kind| kind == StreamKind::Items);

@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use super::{ConnectionDriver, USER_PINGS};
 use crate::id::is_virtual;
-use crate::proto::flow::{CreditLimit, CreditScarcity, Fullness};
 #[cfg(feature = "guests")]
 use crate::proto::guest::{self, Handling};
 use crate::proto::streams::{LargeItem, Notice};
@@ -22,7 +21,7 @@ use crate::util::clock::now;
 use crate::util::sync::lock;
 use crate::util::tasks::spawn_boxed;
 use crate::wire::directory::DirectoryFrame;
-use crate::wire::{CallFrame, CallHeader, Capability, CloseCode, ControlFrame, Frame, MAX_CONTROL, ReplyFailure};
+use crate::wire::{CallFrame, CallHeader, CloseCode, ControlFrame, Frame, MAX_CONTROL, ReplyFailure};
 
 /// A call whose outcome has not been passed to its caller yet.
 pub(super) enum Completed {
@@ -165,48 +164,24 @@ fn after_last_replies(shared: &Arc<Shared>, rtt: Duration, fail: impl FnOnce(&Pe
 }
 
 impl ConnectionDriver {
-    /// Fails the calls to a mailbox that was closed, unless the peer reports the end of each one.
-    fn end_calls_to(&self, mailbox: u64) {
-        let Some(shared) = self.shared.upgrade().filter(|_| !self.session.capabilities.has(Capability::MailboxCalls))
-        else {
-            return;
-        };
-        if shared.pending_replies.start_closing(&self.session.peer, mailbox) {
-            let peer = self.session.peer.clone();
-            after_last_replies(&shared, self.connection.path().rtt, move |calls| calls.mailbox_closed(&peer, mailbox));
-        }
-    }
-
     pub(super) fn handle_control(&self, frame: ControlFrame) -> Result<(), CloseCode> {
         let session = &self.session;
         #[cfg(feature = "guests")]
         if self.role.is_restricted() && guest::on_control_frame(&frame)? == Handling::Skip {
             return Ok(());
         }
-        if !frame.suits(session.capabilities.has(Capability::SharedCredit)) {
-            return Err(CloseCode::PROTOCOL_VIOLATION);
-        }
         match frame {
             // HELLO_ACK is part of the handshake, and only the dialler sends it.
             ControlFrame::HelloAck => return Err(CloseCode::PROTOCOL_VIOLATION),
-            ControlFrame::MaxData { mailbox, seq, limit } => {
-                session.with_outbox(|outbox| outbox.on_max_data(CreditLimit { mailbox, seq, limit }))
-            }
-            ControlFrame::Blocked { mailbox, seq, sent, limit } => {
+            ControlFrame::Blocked { mailbox, sent, limit, .. } => {
                 let Some(shared) = self.shared.upgrade() else { return Ok(()) };
-                session.messages().on_blocked(mailbox, seq, sent, limit, |flows| {
-                    shared.mailboxes.inbox_for(mailbox, session, flows).is_some()
-                })?;
-            }
-            ControlFrame::Promised { mailbox, limit, is_closing } => {
-                let Some(shared) = self.shared.upgrade() else { return Ok(()) };
-                session.messages().on_promised(mailbox, limit, is_closing, |flows| {
+                session.messages().on_blocked(mailbox, sent, limit, |flows| {
                     shared.mailboxes.inbox_for(mailbox, session, flows).is_some()
                 })?;
             }
             ControlFrame::SharedCredit { grant } => session.with_outbox(|outbox| outbox.on_grant(grant, now())),
             ControlFrame::SharedCreditWanted { demand } => session.messages().on_demand(demand)?,
-            ControlFrame::SharedCreditReturned { total } => session.messages().on_shared_credit_returned(total)?,
+            ControlFrame::SharedCreditReturned { total } => session.messages().on_credit_returned(total)?,
             ControlFrame::MailboxRead { mailbox, report } => {
                 session.with_outbox(|outbox| outbox.on_report(mailbox, report, now()))
             }
@@ -214,20 +189,7 @@ impl ConnectionDriver {
                 session.with_outbox(|outbox| outbox.on_broadcasts_received(total))
             }
             ControlFrame::PauseStream { stream, on } => self.paused.set(stream, on)?,
-            ControlFrame::MailboxFull { mailbox, seq, on } => {
-                session.with_outbox(|outbox| outbox.on_mailbox_full(mailbox, Fullness { seq, on }))
-            }
-            ControlFrame::CreditReturned { mailbox, seq, limit } => {
-                session.messages().on_credit_returned(mailbox, seq, limit)?
-            }
-            ControlFrame::MailboxClosed { mailbox } => {
-                self.end_calls_to(mailbox);
-                session.with_outbox(|outbox| outbox.on_mailbox_closed(mailbox));
-            }
-            ControlFrame::CreditScarce { seq, on } => {
-                session.with_outbox(|outbox| outbox.on_credit_scarce(CreditScarcity { seq, on }))
-            }
-            ControlFrame::ReclaimIdleCredit => session.with_outbox(|outbox| outbox.on_reclaim_idle_credit()),
+            ControlFrame::MailboxClosed { mailbox } => session.with_outbox(|outbox| outbox.on_mailbox_closed(mailbox)),
             ControlFrame::Undecodable { reason, messages } => {
                 session.messages().on_undecodable_report(reason, messages)?
             }

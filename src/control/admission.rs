@@ -89,7 +89,10 @@ impl AdmissionControl {
 
     /// Records a failed handshake. Only rejected peers count as failed, not slow ones.
     pub(crate) fn on_failure(&mut self, admitted: Admitted, failure: &SetupFailure) {
-        if matches!(failure.error, ConnectError::Auth(_) | ConnectError::ProtocolViolation) {
+        if matches!(
+            failure.error,
+            ConnectError::Auth(_) | ConnectError::ProtocolViolation | ConnectError::UnsupportedVersion
+        ) {
             // A peer that completed the TLS handshake has received packets at its address.
             let is_validated = admitted.is_validated || failure.code.is_some();
             self.admission.record_failure(admitted.from, is_validated, now());

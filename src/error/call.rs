@@ -5,7 +5,7 @@ mod sent;
 use std::time::Duration;
 
 use crate::error::{CodecError, Effect, SendError};
-use crate::id::{MailboxId, NodeId, NodeName};
+use crate::id::{MailboxId, NodeId};
 
 /// A call to a method or a mailbox has no response.
 ///
@@ -104,8 +104,7 @@ pub enum CallError {
     #[error("mailbox {0} closed before the reply")]
     #[doc(alias = "noproc")]
     MailboxClosed(MailboxId),
-    /// The handler panicked, and may have done a part of its work. A callee of version 0.1.0 also reports a response
-    /// that cannot be encoded in this way. Effect: `Unknown`.
+    /// The handler panicked, and may have done a part of its work. Effect: `Unknown`.
     #[error("handler panicked")]
     Panicked,
     /// The callee or its middleware ended the call without a response, or the runtime of a node has stopped. The
@@ -153,9 +152,6 @@ pub enum CallError {
         /// The type of the response and the cause.
         reason: String,
     },
-    /// The call streams requests, and the callee has version 0.1.0, which does not accept them. Effect: `NotDone`.
-    #[error("{0} does not accept streamed requests; upgrade it")]
-    RequestStreamUnsupported(NodeName),
     /// A stream of the call broke off: its sender aborted it or did not finish it, or the handler could not decode a
     /// streamed request. Effect: `Unknown`.
     #[error("stream of {method:?} broke off: {reason}")]
@@ -230,7 +226,6 @@ retryable!(CallError {
     permanent: Self::TypeMismatch { .. }
         | Self::Incompatible { .. }
         | Self::StreamMismatch(_)
-        | Self::RequestStreamUnsupported(_)
         | Self::BadRequest
         | Self::Refused { is_permanent: true, .. }
         | Self::Forwarded { is_permanent: true, .. }

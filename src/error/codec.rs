@@ -44,9 +44,8 @@ pub enum CodecError {
         found: String,
     },
     /// The body has another codec than its type, or the format of the envelope is unknown. It may be from a later
-    /// version of this crate. A sender gets this error with the number 3 if the value needs a
-    /// [named body](crate::Message#serde-types), and the receiver is older than version 0.1.2.
-    #[error("unexpected codec or format {0:#04x}{hint}", hint = if *.0 == 3 { NEEDS_UPGRADE } else { "" })]
+    /// version of this crate.
+    #[error("unexpected codec or format {0:#04x}")]
     UnknownCodec(u8),
     /// The sender and the receiver define the type differently, and this value cannot be read by name. The texts contain
     /// names of types, fields and variants, but no values.
@@ -59,8 +58,6 @@ pub enum CodecError {
         reason: String,
     },
 }
-
-const NEEDS_UPGRADE: &str = ": the value needs a named body; upgrade the receiver to version 0.1.2 of `distribute`";
 
 /// Start of the causes that this crate finds while it encodes a value. They contain names, but no values.
 pub(crate) const UNREADABLE: &str = "cannot read what it writes";

@@ -143,6 +143,13 @@ pub enum ConnectError {
         /// The source address of the responses.
         found: Box<SocketAddr>,
     },
+    /// The two nodes run releases of this library that are too far apart. A release works with the one before it, so
+    /// upgrade all nodes by one release at a time.
+    #[error(
+        "the two nodes run releases of `distribute` that are too far apart; upgrade all nodes by one release at a \
+         time, and to 0.1.6 before 0.2"
+    )]
+    UnsupportedVersion,
 }
 
 impl ConnectError {

@@ -46,9 +46,8 @@ const MAX_SOURCE_LEN: usize = 16 * 1024;
 ///
 /// When a killed node restarts, its peers notice immediately, because the node resets its earlier connections with a
 /// key derived from the cookie. With a passphrase there is no such key, because each packet would allow an eavesdropper
-/// to test guesses. Peers then detect the restart with a handshake; peers of version 0.1.0 wait for a timeout, 5 to 11 s
-/// with the default settings. Every holder of the cookie can derive the reset key, so a member that sees the packets of
-/// two others can reset their direct connection.
+/// to test guesses. Peers then detect the restart with a handshake. Every holder of the cookie can derive the reset
+/// key, so a member that sees the packets of two others can reset their direct connection.
 /// With certificates of a PKI, the key is derived from the private key of the node, and no other node can derive it.
 ///
 /// Clones share one secret, which is wiped from memory when the last clone is dropped. Only [`Cookie::reveal`] returns

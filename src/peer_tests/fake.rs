@@ -17,9 +17,10 @@ use crate::wire::credit::{CreditDemand, CreditGrant, MailboxLimits, Tier};
 use crate::wire::directory::{DirectoryFrame, put_numbered};
 use crate::wire::gaps::{self, Gap};
 use crate::wire::{
-    AttemptId, BroadcastHeader, CallFrame, CallHeader, CallSchema, CallSchemaRef, CloseCode, ControlFrame, Frame,
-    FrameReader, Hello, MAX_CONTROL, MAX_HELLO, MINOR, MailboxCallHeader, MessageHeader, Mode, NodeFlags, Purpose,
-    RequestOptions, ResponseMode, Schema, StreamKind, put_call_message_head, put_message_head, put_schema, put_varint,
+    AttemptId, BroadcastHeader, CAPABILITIES, CallFrame, CallHeader, CallSchema, CallSchemaRef, CloseCode,
+    ControlFrame, Frame, FrameReader, Hello, MAX_CONTROL, MAX_HELLO, MINOR, MailboxCallHeader, MessageHeader, Mode,
+    NodeFlags, Purpose, RequestOptions, ResponseMode, Schema, StreamKind, frame_budget_capability,
+    put_call_message_head, put_message_head, put_schema, put_varint,
 };
 
 /// Time limit for expected actions of the node.
@@ -80,7 +81,7 @@ impl Fake {
             minor: MINOR,
             role: role as u8,
             generation: self.id.generation(),
-            capabilities: crate::wire::Capabilities::OWN.bits(),
+            capabilities: CAPABILITIES | frame_budget_capability(32 << 20),
             max_message: 16 << 20,
             codecs: vec![crate::codec::BINCODE, crate::codec::NAMED],
             cluster: self.cluster.as_str().to_owned(),

@@ -78,7 +78,14 @@ fn invalid_hellos() -> Vec<(&'static str, Modify, CloseCode, ConnectError)> {
             CloseCode::MODE_MISMATCH,
             ConnectError::Auth(AuthError::ModeMismatch),
         ),
-        ("no codec", |hello| hello.codecs.clear(), CloseCode::UNSUPPORTED_VERSION, protocol.clone()),
+        ("no codec", |hello| hello.codecs.clear(), CloseCode::UNSUPPORTED_VERSION, ConnectError::UnsupportedVersion),
+        ("an old version", |hello| hello.minor = 1, CloseCode::UNSUPPORTED_VERSION, ConnectError::UnsupportedVersion),
+        (
+            "a missing capability",
+            |hello| hello.capabilities &= !1,
+            CloseCode::UNSUPPORTED_VERSION,
+            ConnectError::UnsupportedVersion,
+        ),
         ("no generation", |hello| hello.generation = 0, CloseCode::PROTOCOL_VIOLATION, protocol.clone()),
         (
             "generation out of range",

@@ -8,8 +8,6 @@
 //! the limits of [RFC 9000, section 4]. Each message costs the size of its body plus [`MESSAGE_OVERHEAD`]. A mailbox that is
 //! not read never blocks a mailbox whose reader waits.
 //!
-//! # Shared credit
-//!
 //! All flows of a session pay from one account, and the body of a broadcast is paid once per frame. The account has three
 //! limits, one for each [`Tier`]. When unread messages have taken the memory of the first tier, only mailboxes that are being
 //! read get more, and after that only single messages for readers that wait.
@@ -18,13 +16,11 @@
 //! and stops at the capacity of the mailbox or at the window of the flow, whichever is larger. Neither reserves memory, so
 //! an idle flow costs nothing, and the receiver checks only the highest limit of the account.
 //!
-//! Peers before version 0.1.3 have [credit per flow](per_flow) instead. Both kinds draw on one [`CreditPool`].
+//! The accounts of all sessions of a node draw on one [`CreditPool`].
 //!
 //! [RFC 9000, section 4]: https://www.rfc-editor.org/rfc/rfc9000#section-4
 
 mod buffer;
-mod inbound;
-pub(crate) mod per_flow;
 mod pool;
 pub(crate) mod receiver;
 pub(crate) mod sender;
@@ -35,10 +31,10 @@ mod tests;
 use std::collections::{HashSet, VecDeque};
 
 pub(crate) use self::buffer::{Buffer, SizeClass};
-pub(crate) use self::inbound::{BodyCredit, InboundLimits, ReceivedMessages};
-pub(crate) use self::per_flow::{CreditLimit, CreditScarcity, Fullness};
 pub(crate) use self::pool::CreditPool;
-pub(crate) use self::receiver::{FlowReceiver, NoticeRequest, Settled, SharedOutputs, SharedReceiver};
+pub(crate) use self::receiver::{
+    BodyCredit, FlowReceiver, InboundLimits, NoticeRequest, ReceivedMessages, ReceiverOutputs,
+};
 pub(crate) use self::sender::{
     AcceptedSend, Backlog, BlockedSendId, FlowSender, Output, SendRequest, SendResult, SharedBody,
 };
@@ -61,7 +57,7 @@ pub(crate) fn broadcast_cost(body: usize, recipients: usize) -> u64 {
     body as u64 + MESSAGE_OVERHEAD + 16 * recipients as u64
 }
 
-/// Returns the shared credit of a tier that needs no request and no budget, in bytes.
+/// Returns the credit of a tier that needs no request and no budget, in bytes.
 fn free_credit(tier: Tier, initial_window: u64) -> u64 {
     (4 + tier as u64) * initial_window
 }
@@ -114,8 +110,6 @@ pub(crate) enum Violation {
     TooLarge,
     #[error("too many mailboxes in one session")]
     TooManyFlows,
-    #[error("missing message number")]
-    Gap,
 }
 
 /// A bounded set that removes its oldest entries.

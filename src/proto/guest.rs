@@ -94,19 +94,12 @@ pub(crate) fn on_control_frame(frame: &ControlFrame) -> Result<Handling, CloseCo
         | ControlFrame::CallsDrained
         | ControlFrame::GateImpaired { .. }
         | ControlFrame::PauseStream { .. } => Ok(Handling::Accept),
-        ControlFrame::ObservedAddress { .. }
-        | ControlFrame::CreditScarce { .. }
-        | ControlFrame::ReclaimIdleCredit
-        | ControlFrame::CastsPileUp => Ok(Handling::Skip),
+        ControlFrame::ObservedAddress { .. } | ControlFrame::CastsPileUp => Ok(Handling::Skip),
         ControlFrame::HelloAck
-        | ControlFrame::MaxData { .. }
         | ControlFrame::Blocked { .. }
         | ControlFrame::MailboxClosed { .. }
-        | ControlFrame::CreditReturned { .. }
         | ControlFrame::Undecodable { .. }
         | ControlFrame::BroadcastAck { .. }
-        | ControlFrame::MailboxFull { .. }
-        | ControlFrame::Promised { .. }
         | ControlFrame::SharedCredit { .. }
         | ControlFrame::SharedCreditWanted { .. }
         | ControlFrame::SharedCreditReturned { .. }

@@ -20,13 +20,17 @@ use std::net::SocketAddr;
 
 use bytes::Bytes;
 
+use crate::codec::{BINCODE, NAMED};
 use crate::id::{ClusterName, NodeId, NodeName, is_virtual, max_generation};
 use crate::identity::{HandshakeRole, HelloKey, ProofInput};
 use crate::proto::peer::{Rejection, SessionCounters, VerifiedPeer};
 use crate::wire::credit::MailboxLimits;
 use crate::wire::{
-    Capabilities, CloseCode, Frame, Hello, MINOR, Mode, NodeFlags, Purpose, WireError, frame_budget_capability,
+    CAPABILITIES, CloseCode, Frame, Hello, MINOR, Mode, NodeFlags, Purpose, WireError, frame_budget_capability,
 };
+
+/// Formats of bodies that each node reads.
+const CODECS: [u8; 2] = [BINCODE, NAMED];
 
 /// Properties of the TLS connection.
 pub(crate) struct TlsContext {
@@ -65,7 +69,6 @@ pub(crate) struct LocalHello {
     pub(crate) addresses: Vec<SocketAddr>,
     pub(crate) flags: NodeFlags,
     pub(crate) initial_window: u32,
-    pub(crate) max_flows: u32,
     pub(crate) mailbox_limits: MailboxLimits,
     /// Memory for the incomplete frames of one session, in bytes.
     pub(crate) frame_budget: usize,
@@ -197,7 +200,6 @@ impl Handshake {
             addresses,
             flags,
             initial_window,
-            max_flows,
             mailbox_limits,
             frame_budget,
             purpose,
@@ -216,9 +218,9 @@ impl Handshake {
             minor: MINOR,
             role: self.role as u8,
             generation: id.born(),
-            capabilities: Capabilities::OWN.bits() | frame_budget_capability(*frame_budget),
+            capabilities: CAPABILITIES | frame_budget_capability(*frame_budget),
             max_message: *max_message,
-            codecs: vec![crate::codec::BINCODE, crate::codec::NAMED],
+            codecs: CODECS.to_vec(),
             cluster: cluster.as_str().to_owned(),
             name: id.name().clone(),
             addresses: addresses.clone(),
@@ -227,7 +229,7 @@ impl Handshake {
             sessions_ended: counters.ended,
             peer_sessions_ended: counters.seen_ended,
             initial_window: *initial_window,
-            max_mailboxes: *max_flows,
+            max_mailboxes: mailbox_limits.flows,
             mailbox_limits: *mailbox_limits,
             mode: self.tls.mode,
             proof,
@@ -242,10 +244,7 @@ impl Handshake {
     /// Runs all checks that depend only on this connection. The close code tells the peer whether its proof or its name
     /// is wrong. This leaks nothing, because TLS has already authenticated the peer.
     fn verify(&mut self, frame: Result<Frame, WireError>) -> Result<VerifiedPeer, CloseCode> {
-        let hello = frame.and_then(Hello::decode).map_err(|error| match error {
-            WireError::TooLong(_) => CloseCode::FRAME_TOO_LARGE,
-            _ => CloseCode::PROTOCOL_VIOLATION,
-        })?;
+        let hello = supported_hello(frame)?;
         let peer_role = match self.role {
             HandshakeRole::Dialler => HandshakeRole::Responder,
             HandshakeRole::Responder => HandshakeRole::Dialler,
@@ -255,9 +254,6 @@ impl Handshake {
         }
         if hello.mode != self.tls.mode {
             return Err(CloseCode::MODE_MISMATCH);
-        }
-        if !hello.codecs.contains(&crate::codec::BINCODE) {
-            return Err(CloseCode::UNSUPPORTED_VERSION);
         }
         if hello.cluster != self.local.cluster.as_str() {
             return Err(CloseCode::NAME_MISMATCH);
@@ -317,13 +313,23 @@ impl Handshake {
             flags: hello.flags,
             max_message: hello.max_message,
             initial_window: hello.initial_window,
-            max_flows: hello.max_mailboxes,
             mailbox_limits: hello.mailbox_limits,
-            capabilities: Capabilities::from_bits(hello.capabilities),
-            accepts_named: hello.codecs.contains(&crate::codec::NAMED),
             observed_address: hello.observed_address,
             purpose: hello.purpose,
         })
+    }
+}
+
+/// Decodes the peer's first frame. This is the only place that refuses a node for its version.
+fn supported_hello(frame: Result<Frame, WireError>) -> Result<Hello, CloseCode> {
+    let is_supported = |hello: &Hello| {
+        hello.capabilities & CAPABILITIES == CAPABILITIES && CODECS.iter().all(|codec| hello.codecs.contains(codec))
+    };
+    match frame.and_then(Hello::decode) {
+        Ok(hello) if is_supported(&hello) => Ok(hello),
+        Ok(_) | Err(WireError::OldVersion(_)) => Err(CloseCode::UNSUPPORTED_VERSION),
+        Err(WireError::TooLong(_)) => Err(CloseCode::FRAME_TOO_LARGE),
+        Err(_) => Err(CloseCode::PROTOCOL_VIOLATION),
     }
 }
 
@@ -360,8 +366,8 @@ mod tests {
         let [Output::Decide(peer)] = &outputs[..] else { panic!("{outputs:?}") };
         assert_eq!((&peer.id, peer.fingerprint), (&id("a@h", 5), [0xaa; 32]));
         assert_eq!(peer.counters, SessionCounters { known_generation: 6, ended: 0, seen_ended: 1 });
-        assert_eq!((peer.max_message, peer.initial_window, peer.max_flows), (1000, 100, 7));
-        assert_eq!((peer.frame_budget, peer.capabilities), (1 << 20, Capabilities::OWN));
+        assert_eq!((peer.max_message, peer.initial_window, peer.mailbox_limits.flows), (1000, 100, 7));
+        assert_eq!(peer.frame_budget, 1 << 20);
 
         let sent = responder.handle(Input::Decision(Ok(counters)));
         let [Output::Send(response)] = &sent[..] else { panic!("{sent:?}") };
@@ -380,7 +386,7 @@ mod tests {
     #[test]
     fn invalid_hello_is_rejected_with_its_close_code() {
         type Modification = fn(&mut Hello);
-        let modifications: [(&str, CloseCode, Modification); 18] = [
+        let modifications: [(&str, CloseCode, Modification); 21] = [
             ("a proof with one wrong bit", CloseCode::INVALID_PROOF, |hello| hello.proof[31] ^= 1),
             ("no proof", CloseCode::INVALID_PROOF, |hello| hello.proof = [0; 32]),
             ("a proof for another generation", CloseCode::INVALID_PROOF, |hello| hello.generation += 1),
@@ -392,6 +398,9 @@ mod tests {
             ("both modes", CloseCode::MODE_MISMATCH, |hello| hello.mode = Mode::Both),
             ("an unknown codec", CloseCode::UNSUPPORTED_VERSION, |hello| hello.codecs = vec![99]),
             ("no codec", CloseCode::UNSUPPORTED_VERSION, |hello| hello.codecs = vec![]),
+            ("no named bodies", CloseCode::UNSUPPORTED_VERSION, |hello| hello.codecs = vec![BINCODE]),
+            ("a missing capability", CloseCode::UNSUPPORTED_VERSION, |hello| hello.capabilities &= !0x40),
+            ("an old minor version", CloseCode::UNSUPPORTED_VERSION, |hello| hello.minor = 1),
             ("no generation", CloseCode::PROTOCOL_VIOLATION, |hello| prove(hello, |hello| hello.generation = 0)),
             ("the maximum generation", CloseCode::PROTOCOL_VIOLATION, |hello| {
                 prove(hello, |hello| hello.generation = u64::MAX)
@@ -450,7 +459,7 @@ mod tests {
         let later: fn(&mut Hello) = |hello| {
             hello.minor = MINOR + 1;
             hello.capabilities = u64::MAX;
-            hello.codecs = vec![99, crate::codec::BINCODE];
+            hello.codecs = vec![99, NAMED, BINCODE];
             prove(hello, |hello| hello.generation = max_generation(5));
         };
         let (mut dialler, hello) = pair().dialler();
@@ -788,8 +797,7 @@ mod tests {
             addresses: vec![],
             flags: NodeFlags::default(),
             initial_window: 100,
-            max_flows: 7,
-            mailbox_limits: Default::default(),
+            mailbox_limits: MailboxLimits { flows: 7, ..MailboxLimits::default() },
             frame_budget: 1 << 20,
             purpose: Purpose::Session,
         }

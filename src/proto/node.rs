@@ -57,7 +57,7 @@ use crate::proto::peer::{Rejection, VerifiedPeer};
 use crate::proto::punch::HolePunching;
 use crate::proto::sessions::{self, ConnectionId, Limits, ReportedGeneration, SessionId, Sessions};
 use crate::wire::membership::Published;
-use crate::wire::{Capability, CloseCode, NodeFlags, Purpose};
+use crate::wire::{CloseCode, NodeFlags, Purpose};
 
 /// Configuration of a [`Node`].
 #[derive(Debug)]
@@ -441,14 +441,13 @@ impl Node {
                 (None, None)
             }
             sessions::Output::SessionUp { session, peer } => {
-                let VerifiedPeer { id, addresses, flags, source, capabilities, .. } = &**peer;
+                let VerifiedPeer { id, addresses, flags, source, .. } = &**peer;
                 let peer = ConnectedPeer { id: id.clone(), addresses: addresses.clone(), flags: *flags };
                 self.peers.insert(*session, peer);
                 let peer = id.clone();
                 let source = *source;
                 let is_client = flags.client;
-                let accepts_announcements = capabilities.has(Capability::Announcements);
-                (None, Some(directory::Input::SessionUp { peer, source, is_client, accepts_announcements }))
+                (None, Some(directory::Input::SessionUp { peer, source, is_client }))
             }
             sessions::Output::Activate { session, .. } => {
                 self.connected.insert(*session);

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 
 use crate::id::{NodeId, Source};
 use crate::wire::credit::MailboxLimits;
-use crate::wire::{Capabilities, CloseCode, NodeFlags, Purpose};
+use crate::wire::{CloseCode, NodeFlags, Purpose};
 
 /// A peer that has been authenticated.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -22,13 +22,9 @@ pub(crate) struct VerifiedPeer {
     pub(crate) flags: NodeFlags,
     pub(crate) max_message: u32,
     pub(crate) initial_window: u32,
-    pub(crate) max_flows: u32,
     pub(crate) mailbox_limits: MailboxLimits,
     /// Memory for the incomplete frames of one session, in bytes.
     pub(crate) frame_budget: usize,
-    pub(crate) capabilities: Capabilities,
-    /// Whether the peer reads named bodies.
-    pub(crate) accepts_named: bool,
     /// Address of this node as seen by the peer.
     pub(crate) observed_address: Option<SocketAddr>,
     pub(crate) purpose: Purpose,

@@ -64,7 +64,6 @@ pub(crate) enum Input {
     SessionUp {
         peer: NodeId,
         source: Source,
-        accepts_announcements: bool,
     },
     /// The peer connected or disconnected; its session continues. `Up` does not imply a connection.
     Connected {
@@ -247,9 +246,7 @@ impl Replication {
 
     pub(crate) fn handle(&mut self, input: Input, now: Instant) {
         match input {
-            Input::SessionUp { peer, source, accepts_announcements } => {
-                self.on_session_up(peer, PeerProgress::new(source, accepts_announcements))
-            }
+            Input::SessionUp { peer, source } => self.on_session_up(peer, PeerProgress::new(source)),
             Input::Connected { peer } => {
                 self.spread.on_change();
                 if let Some(state) = self.peers.get_mut(&peer) {

@@ -12,9 +12,8 @@ use crate::transport::connection::WindowMemory;
 use crate::util::budget::MemoryBudget;
 use crate::wire::{MAX_DECLARATION, MAX_OVERHEAD};
 
-/// Memory that each session may use for queued directory frames, and for messages that wait for an earlier one, in bytes.
-/// A session that needs more takes parts of this size from the budgets of the node. These are limited per host, because
-/// a member can use any number of names.
+/// Memory that each session may use for queued directory frames, in bytes. A session that needs more takes parts of this
+/// size from the budget of the node. That is limited per host, because a member can use any number of names.
 pub(crate) const BUDGET_STEP: usize = 1024 * 1024;
 
 const _: () = assert!(MAX_OVERHEAD <= FRAME_OVERHEAD);
@@ -106,9 +105,8 @@ pub(crate) struct PoolChange {
 }
 
 impl PoolChange {
-    pub(crate) fn of(pool: &mut CreditPool) -> Self {
-        let mut affected = pool.take_unblocked_sessions();
-        affected.extend(pool.take_sessions_to_report());
+    pub(crate) fn of(pool: &CreditPool) -> Self {
+        let mut affected = BTreeSet::new();
         affected.extend(pool.admitted_sessions());
         Self { affected }
     }
@@ -117,7 +115,7 @@ impl PoolChange {
         self.affected.is_empty()
     }
 
-    /// Returns the sessions that may receive more credit, or may have to notify their peers.
+    /// Returns the sessions whose demands can be served now.
     pub(crate) fn affected(&self) -> impl Iterator<Item = SessionId> {
         self.affected.iter().copied().map(SessionId)
     }

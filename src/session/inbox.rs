@@ -4,23 +4,18 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crate::config::{Config, Limits};
-use crate::proto::flow::{FlowReceiver, InboundLimits, SharedReceiver, per_flow};
+use crate::proto::flow::{FlowReceiver, InboundLimits};
 use crate::proto::monitor::{DownReason, MonitorId};
 use crate::proto::sessions::SessionId;
 use crate::session::batch::MessageBatch;
 use crate::session::reorder::ReorderBuffer;
 use crate::session::traffic::MessageStats;
-use crate::util::budget::MemoryShare;
+use crate::wire::Schema;
 use crate::wire::credit::MailboxLimits;
-use crate::wire::{Capabilities, Capability, Schema};
 
 impl From<&Limits> for MailboxLimits {
     fn from(limits: &Limits) -> Self {
-        Self {
-            messages: limits.mailbox_messages as u64,
-            bytes: limits.mailbox_size as u64,
-            flows: limits.shared.flows as u32,
-        }
+        Self { messages: limits.mailbox_messages as u64, bytes: limits.mailbox_size as u64, flows: limits.flows as u32 }
     }
 }
 
@@ -37,8 +32,6 @@ pub(crate) struct Inbox {
     /// Schemas by their numbers, which the peer assigns in ascending order.
     pub(crate) schemas: Vec<Option<Arc<Schema>>>,
     pub(crate) ready: Vec<MessageBatch>,
-    /// Budget for messages that wait for an earlier one.
-    pub(super) early_memory: MemoryShare,
     /// Down notifications that wait for earlier messages. The key is the mailbox and the message number that must be
     /// next in its flow, or already passed.
     deferred_downs: BTreeMap<(u64, u64), Vec<(MonitorId, DownReason)>>,
@@ -56,37 +49,23 @@ pub(crate) enum Gap {
 }
 
 impl Inbox {
-    pub(crate) fn new(
-        id: SessionId,
-        config: &Config,
-        limits: &Limits,
-        peer: Capabilities,
-        early_memory: MemoryShare,
-    ) -> Self {
-        let shares_credit = peer.has(Capability::SharedCredit);
-        let credit = if shares_credit { limits.shared } else { limits.per_flow };
+    pub(crate) fn new(id: SessionId, config: &Config, limits: &Limits) -> Self {
         let inbound = InboundLimits {
             window: config.flow_control.initial_window as u64,
             max_window: config.flow_control.max_window as u64,
-            max_flows: credit.flows,
             max_message: config.max_message_size as u64,
-            max_windows: credit.window_budget as u64,
-            max_large: credit.large_message_budget as u64,
-        };
-        let flows = if shares_credit {
-            FlowReceiver::Shared(SharedReceiver::new(id.0, inbound, limits.into()))
-        } else {
-            FlowReceiver::PerFlow(Box::new(per_flow::Receiver::new(id.0, inbound)))
+            max_windows: limits.window_budget_per_peer as u64,
+            max_large: limits.reserve_per_peer as u64,
+            capacity: limits.into(),
         };
         Self {
-            flows,
+            flows: FlowReceiver::new(id.0, inbound),
             broadcasts: 0,
             reported: 0,
             received: MessageStats::default(),
             undeliverable: 0,
             schemas: Vec::new(),
             ready: Vec::new(),
-            early_memory,
             deferred_downs: BTreeMap::new(),
             gap_at: None,
             has_ended: false,
@@ -154,7 +133,7 @@ impl Inbox {
     /// been read. The peer may still send the missing one on its next connection. The gap is permanent only if nothing
     /// was delivered since the last check.
     pub(crate) fn check_gap(&mut self, directory: &ReorderBuffer) -> Gap {
-        if self.flows.finish().is_ok() && !directory.has_gap() {
+        if !self.flows.has_early_messages() && !directory.has_gap() {
             self.gap_at = None;
             return Gap::None;
         }
@@ -170,25 +149,20 @@ impl Inbox {
     /// Ends the delivery of messages. Returns the deferred down notifications.
     pub(crate) fn end(&mut self) -> Vec<(MonitorId, DownReason)> {
         self.has_ended = true;
-        self.early_memory.shrink_to(0);
         std::mem::take(&mut self.deferred_downs).into_values().flatten().collect()
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::net::IpAddr;
-
     use bytes::Bytes;
 
     use super::*;
-    use crate::util::budget::MemoryBudget;
     use crate::wire::Frame;
 
     fn inbox() -> Inbox {
-        let memory = MemoryBudget::new(1 << 20, 0).empty_share(IpAddr::from([10, 0, 0, 1]).into());
         let config = Config::default();
-        Inbox::new(SessionId(1), &config, &Limits::resolve(&config), Capabilities::OWN, memory)
+        Inbox::new(SessionId(1), &config, &Limits::resolve(&config))
     }
 
     fn defer(inbox: &mut Inbox, number: u64, monitor: u64) -> Option<DownReason> {

@@ -1,7 +1,7 @@
 //! Calls to mailboxes: the deadlines that travel with their messages, and the reports of calls without a reply.
 //!
-//! If both nodes announce [`Capability::MailboxCalls`], the header of the message
-//! identifies the call. The node of the mailbox can then report a failure without decoding the message.
+//! The header of the message identifies the call, so the node of the mailbox can report a failure without decoding the
+//! message.
 //!
 //! Lock order: the state of a call, then the outbox or the table of open calls.
 
@@ -18,7 +18,7 @@ use crate::id::BySerial;
 use crate::session::Session;
 use crate::session::schemas::TypeInfo;
 use crate::util::sync::{LazyNotify, lock};
-use crate::wire::{AttemptId, CallHeader, Capability, Explanation, MailboxCallHeader, ReplyFailure};
+use crate::wire::{AttemptId, CallHeader, Explanation, MailboxCallHeader, ReplyFailure};
 
 /// A call whose message is about to be sent to one mailbox.
 #[derive(Clone, Copy, Debug)]
@@ -165,14 +165,12 @@ impl ReceivedCall {
         });
     }
 
-    /// Like [`fail`](Self::fail). `failure` is reported if the caller does not accept the explanation.
+    /// Like [`fail`](Self::fail). `failure` is reported if there is no buffer space for the explanation.
     pub(crate) fn explain(&self, failure: ReplyFailure, explanation: Explanation) {
         self.finish(lock(&self.state), |session, local| match (session, local) {
             (Some(session), _) => {
                 let explained = CallHeader::MessageExplained { id: self.id, explanation };
-                if !(session.capabilities.has(Capability::Shapes)
-                    && session.calls().push_report(self.id.serial, &explained))
-                {
+                if !session.calls().push_report(self.id.serial, &explained) {
                     session.report(self.id, failure);
                 }
             }
@@ -334,7 +332,7 @@ impl Session {
             }
         }
         let is_complete = !self.mailbox_calls.has_lost_reports.load(Ordering::Acquire);
-        if self.capabilities.has(Capability::MailboxCalls) && is_complete && self.is_connected() {
+        if is_complete && self.is_connected() {
             self.calls().push_report(0, &CallHeader::MailboxCallsDrained);
         }
     }

@@ -1,19 +1,15 @@
 //! Messages of one session, in both directions.
 
-mod per_flow;
-
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 
 use crate::event_log::target;
-use crate::proto::flow::{
-    BlockedSendId, CreditLimit, CreditPool, FlowReceiver, Settled, SharedOutputs, SharedReceiver, Violation,
-};
+use crate::proto::flow::{BlockedSendId, CreditPool, FlowReceiver, ReceiverOutputs, Violation};
 use crate::session::Session;
 use crate::session::batch::MessageBatch;
 use crate::session::blocked::{BlockedSend, SendOutcome, SendRejection};
-use crate::session::budgets::{BUDGET_STEP, PoolChange};
+use crate::session::budgets::PoolChange;
 use crate::session::control_frames::ControlFrames;
 use crate::session::fates::{Fate, LazyFates, Whereabouts};
 use crate::session::inbox::Inbox;
@@ -21,7 +17,7 @@ use crate::session::outbox::broadcast::GroupMessage;
 use crate::session::outbox::{OutgoingMessage, Sent, StartedWait};
 use crate::util::sync::lock;
 use crate::wire::credit::CreditDemand;
-use crate::wire::{Capability, CloseCode, DecodeFailure, Schema, TraceContext};
+use crate::wire::{CloseCode, DecodeFailure, Schema, TraceContext};
 
 /// Time between two checks of the mailboxes whose senders need to know whether they keep up.
 pub(crate) const MAILBOX_INTERVAL: Duration = Duration::from_millis(50);
@@ -45,10 +41,7 @@ impl Messages<'_> {
 
     /// Changes the incoming flows, and notifies the peer and other sessions of the consequences. Returns `None` if the
     /// session has ended.
-    fn with_flows<R>(
-        self,
-        change: impl FnOnce(&mut FlowReceiver<MessageBatch>, &mut CreditPool, &mut Vec<CreditLimit>) -> R,
-    ) -> Option<R> {
+    fn with_flows<R>(self, change: impl FnOnce(&mut FlowReceiver<MessageBatch>, &CreditPool) -> R) -> Option<R> {
         let inbox = lock(&self.0.inbox);
         if inbox.has_ended() {
             return None;
@@ -61,34 +54,25 @@ impl Messages<'_> {
     fn change_flows<R>(
         self,
         mut inbox: MutexGuard<'_, Inbox>,
-        change: impl FnOnce(&mut FlowReceiver<MessageBatch>, &mut CreditPool, &mut Vec<CreditLimit>) -> R,
+        change: impl FnOnce(&mut FlowReceiver<MessageBatch>, &CreditPool) -> R,
     ) -> (R, PoolChange) {
-        let mut limits = Vec::new();
         let mut pool = lock(&self.0.budgets.credit);
         let was_watching = inbox.flows.watched() > 0;
-        let result = change(&mut inbox.flows, &mut pool, &mut limits);
+        let result = change(&mut inbox.flows, &pool);
         if !was_watching && inbox.flows.watched() > 0 {
             self.0.watching.notify_waiters();
         }
-        let settled = inbox.flows.settle(&mut pool);
-        let change = PoolChange::of(&mut pool);
+        let outputs = inbox.flows.settle(&mut pool);
+        let change = PoolChange::of(&pool);
         drop(pool);
         drop(inbox);
-        match settled {
-            Settled::Shared(outputs) => self.apply_shared(outputs),
-            Settled::PerFlow(reports) => self.apply_per_flow(&limits, reports),
-        }
+        self.apply(outputs);
         (result, change)
     }
 
-    /// Like [`with_flows`](Self::with_flows), for a session with shared credit.
-    fn with_shared<R>(self, change: impl FnOnce(&mut SharedReceiver<MessageBatch>, &CreditPool) -> R) -> Option<R> {
-        self.with_flows(|flows, pool, _| flows.shared().map(|flows| change(flows, pool)))?
-    }
-
-    fn apply_shared(self, SharedOutputs { grants, reports, notices }: SharedOutputs) {
+    fn apply(self, ReceiverOutputs { grants, reports, notices }: ReceiverOutputs) {
         if grants.iter().any(Option::is_some) || !reports.is_empty() {
-            self.push_control(|control| control.add_shared(grants, &reports));
+            self.push_control(|control| control.add_credit(grants, &reports));
         }
         if !notices.is_empty()
             && let Some(node) = self.0.node.upgrade()
@@ -105,8 +89,7 @@ impl Messages<'_> {
     }
 
     /// Sends a message to a mailbox of the peer. Messages are written in the order in which they were accepted.
-    pub(crate) fn offer(self, mut message: OutgoingMessage<'_>) -> Result<SendOutcome, SendRejection> {
-        message.call = message.call.filter(|_| self.0.capabilities.has(Capability::MailboxCalls));
+    pub(crate) fn offer(self, message: OutgoingMessage<'_>) -> Result<SendOutcome, SendRejection> {
         let mailbox = message.mailbox;
         match self.0.with_outbox(|outbox| outbox.send(&message))? {
             Sent::Accepted => Ok(SendOutcome::Accepted),
@@ -130,7 +113,7 @@ impl Messages<'_> {
 
     /// Offers one message to several mailboxes of the peer. Returns false, and changes nothing, if the session is closing.
     pub(crate) fn broadcast(self, message: &GroupMessage, mailboxes: &[u64], fates: &mut LazyFates) -> bool {
-        let is_acceptable = self.accepts(message.schema, message.body.len());
+        let is_acceptable = message.body.len() <= self.0.max_message;
         self.0.with_outbox(|outbox| {
             if outbox.is_closing() {
                 return false;
@@ -148,11 +131,6 @@ impl Messages<'_> {
         })
     }
 
-    /// Returns whether the peer accepts the codec of a schema, and a body of this size in bytes.
-    pub(crate) fn accepts(self, schema: &Schema, body: usize) -> bool {
-        body <= self.0.max_message && self.0.check_codec(schema).is_ok()
-    }
-
     /// Cancels a blocked send. Returns false if the message has already been accepted or rejected.
     pub(crate) fn cancel_send(self, mailbox: u64, ticket: BlockedSendId) -> bool {
         self.0.with_outbox(|outbox| outbox.cancel_blocked(mailbox, ticket))
@@ -161,8 +139,7 @@ impl Messages<'_> {
     /// Releases the credit of messages that their mailbox has read or discarded, also after the end of the session.
     pub(crate) fn consumed(self, mailbox: u64, messages: u64, cost: u64) {
         let inbox = lock(&self.0.inbox);
-        let ((), pool) =
-            self.change_flows(inbox, |flows, pool, limits| flows.read(mailbox, messages, cost, pool, limits));
+        let ((), pool) = self.change_flows(inbox, |flows, _| flows.read(mailbox, messages, cost));
         self.0.notify_other_sessions(pool);
     }
 
@@ -175,20 +152,16 @@ impl Messages<'_> {
     /// Reports to the peer that a mailbox of this node has closed.
     pub(crate) fn close_mailbox(self, mailbox: u64) {
         let inbox = lock(&self.0.inbox);
-        let (is_known, pool) = self.change_flows(inbox, |flows, pool, limits| flows.close(mailbox, pool, limits));
+        let (is_known, pool) = self.change_flows(inbox, |flows, _| flows.close(mailbox));
         self.0.notify_other_sessions(pool);
         if is_known {
             self.push_control(|control| control.close_mailboxes(&[mailbox]));
         }
     }
 
-    /// Gives credit to blocked flows after a change of the node's pool.
+    /// Serves the demands of the peer after a change of the node's pool.
     pub(crate) fn pool_changed(self) -> PoolChange {
-        let ((), change) = self.change_flows(lock(&self.0.inbox), |flows, pool, limits| {
-            if let Some(flows) = flows.per_flow() {
-                flows.grant_blocked(pool, limits);
-            }
-        });
+        let ((), change) = self.change_flows(lock(&self.0.inbox), |_, _| {});
         change
     }
 
@@ -211,13 +184,6 @@ impl Messages<'_> {
         if unread > MAX_CLOSES { Err(CloseCode::LIMIT_REACHED) } else { Ok(()) }
     }
 
-    /// Reserves memory for messages that wait for an earlier one.
-    pub(crate) fn reserve_for_reordered(self, inbox: &mut Inbox) -> Result<(), CloseCode> {
-        let bytes = inbox.flows.reordered() as usize;
-        let has_room = inbox.early_memory.try_resize(bytes - bytes % BUDGET_STEP);
-        if has_room { Ok(()) } else { Err(CloseCode::LIMIT_REACHED) }
-    }
-
     /// Records that the peer could not decode `messages` messages. More reports than sent messages violate the
     /// protocol.
     pub(crate) fn on_undecodable_report(self, reason: DecodeFailure, messages: u64) -> Result<(), CloseCode> {
@@ -235,19 +201,19 @@ impl Messages<'_> {
     pub(crate) fn on_blocked(
         self,
         mailbox: u64,
-        seq: u64,
         sent: u64,
         limit: u64,
         is_open: impl FnOnce(&FlowReceiver<MessageBatch>) -> bool,
     ) -> Result<(), CloseCode> {
-        let is_unknown = self.with_flows(|flows, pool, limits| {
+        let is_unknown = self.with_flows(|flows, _| {
             // Looked up under the lock of the flows, because a closing mailbox is removed from the open ones before its
             // flow is closed.
             if !is_open(flows) {
                 // After many closes, the sender may have forgotten the first report.
-                return Ok(flows.reject(mailbox) || flows.shared().is_some());
+                flows.reject(mailbox);
+                return Ok(true);
             }
-            flows.on_blocked(mailbox, seq, sent, limit, pool, limits).map(|()| false)
+            flows.on_blocked(mailbox, sent, limit).map(|()| false)
         });
         match is_unknown {
             None | Some(Ok(false)) => Ok(()),
@@ -256,59 +222,57 @@ impl Messages<'_> {
         }
     }
 
-    /// Waits until mailboxes need [`check_mailboxes`](Self::check_mailboxes), and returns their number.
-    pub(crate) async fn watched(self) -> usize {
+    /// Waits until mailboxes need [`check_readers`](Self::check_readers).
+    pub(crate) async fn watched(self) {
         loop {
             // Created before the check, so that no notification is missed.
             let started = self.0.watching.notified();
-            let watched = lock(&self.0.inbox).flows.watched();
-            if watched > 0 {
-                return watched;
+            if lock(&self.0.inbox).flows.watched() > 0 {
+                return;
             }
             started.await;
         }
     }
 
     /// Applies the consequences of a delivery. `was_watching` is the state before it.
-    pub(crate) fn after_delivery(self, mut inbox: MutexGuard<'_, Inbox>, was_watching: bool) {
+    pub(crate) fn after_delivery(self, inbox: MutexGuard<'_, Inbox>, was_watching: bool) {
         let starts_watching = !was_watching && inbox.flows.watched() > 0;
-        let is_unsettled = inbox.flows.shared().is_some_and(|flows| flows.is_unsettled());
+        let is_unsettled = inbox.flows.is_unsettled();
         drop(inbox);
         if starts_watching {
             self.0.watching.notify_waiters();
         }
         if is_unsettled {
-            self.with_flows(|_, _, _| {});
+            self.with_flows(|_, _| {});
         }
     }
 
-    /// See [`SharedReceiver::check_readers`]. Also tells the peer how many broadcasts have arrived.
+    /// See [`FlowReceiver::check_readers`]. Also tells the peer how many broadcasts have arrived.
     pub(crate) fn check_readers(self, flows: usize, reads: impl Fn(u64) -> u64) {
         let mut inbox = lock(&self.0.inbox);
-        let Some(receiver) = inbox.flows.shared() else { return };
-        receiver.check_readers(flows, reads);
+        inbox.flows.check_readers(flows, reads);
         // Messages that wait for an earlier one would end with the session.
         let total = if inbox.flows.has_early_messages() { inbox.reported } else { inbox.broadcasts };
         let is_news = std::mem::replace(&mut inbox.reported, total) != total;
         drop(inbox);
-        self.with_shared(|flows, pool| flows.reassure(pool));
+        self.with_flows(|flows, pool| flows.reassure(pool));
         if is_news {
             self.push_control(|control| control.broadcasts_received = control.broadcasts_received.max(Some(total)));
         }
     }
 
-    /// See [`SharedReceiver::on_reader`].
+    /// See [`FlowReceiver::on_reader`].
     pub(crate) fn on_reader(self, mailbox: u64, is_waiting: bool) {
-        self.with_shared(|flows, _| flows.on_reader(mailbox, is_waiting));
+        self.with_flows(|flows, _| flows.on_reader(mailbox, is_waiting));
     }
 
     pub(crate) fn on_demand(self, demand: CreditDemand) -> Result<(), CloseCode> {
-        let result = self.with_shared(|flows, _| flows.on_demand(demand));
+        let result = self.with_flows(|flows, _| flows.on_demand(demand));
         result.unwrap_or(Ok(())).map_err(|violation| self.on_flow_violation(violation))
     }
 
-    pub(crate) fn on_shared_credit_returned(self, total: u64) -> Result<(), CloseCode> {
-        let result = self.with_shared(|flows, _| flows.on_shared_credit_returned(total));
+    pub(crate) fn on_credit_returned(self, total: u64) -> Result<(), CloseCode> {
+        let result = self.with_flows(|flows, _| flows.on_credit_returned(total));
         result.unwrap_or(Ok(())).map_err(|violation| self.on_flow_violation(violation))
     }
 

@@ -13,7 +13,7 @@ use std::sync::atomic::AtomicUsize;
 use bytes::Bytes;
 use tokio::sync::oneshot;
 
-use self::broadcast::{BlockedBroadcast, Broadcasts, Framing};
+use self::broadcast::{BlockedBroadcast, Broadcasts};
 use self::directory::DirectoryBuffer;
 use self::held::{HeldMemory, Hold};
 use self::skips::Leftover;
@@ -32,9 +32,7 @@ use crate::session::traffic::MessageStats;
 use crate::util::budget::MemoryShare;
 use crate::util::buffers;
 use crate::wire::batch::{MAX_BATCH_SIZE, MessageWriter};
-use crate::wire::{
-    Capability, MessageHeader, Schema, TraceContext, gaps, put_call_message_head, put_message_head, put_schema,
-};
+use crate::wire::{MessageHeader, Schema, TraceContext, gaps, put_call_message_head, put_message_head, put_schema};
 
 /// Maximum number of schemas that each side may declare in one session.
 pub(crate) const MAX_SCHEMAS: u64 = 4096;
@@ -184,10 +182,7 @@ pub(crate) struct Outbox {
     pub(crate) skipped: u64,
     /// Whether patient broadcasts skip the peer, because its dial has taken too long.
     pub(crate) is_unreachable: bool,
-    framing: Framing,
-    accepts_shapes: bool,
     is_strict: bool,
-    /// Schemas as the peer accepts them.
     schemas: Vec<Schema>,
     schema_ids: HashMap<Schema, u64, foldhash::fast::RandomState>,
     /// Number of the lanes. If there are several, the last one is for [`Buffer::Express`].
@@ -215,32 +210,17 @@ impl Outbox {
     pub(crate) fn new(config: &Config, limits: &Limits, peer: &VerifiedPeer, budgets: &NodeBudgets) -> Self {
         let mut flows = FlowSender::new(
             peer.initial_window.into(),
-            peer.max_flows as usize,
+            peer.mailbox_limits,
             config.flow_control.send_buffer_size as u64,
             config.flow_control.large_send_buffer_size as u64,
         );
         if config.quic.message_streams > 1 {
             flows.allow_express();
         }
-        let framing = if peer.capabilities.has(Capability::SharedCredit) {
-            flows.share_credit(peer.mailbox_limits);
-            Framing::Counted
-        } else {
-            Framing::Acknowledged
-        };
-        // Without reports of the peer, a full mailbox would keep each broadcast waiting until its timeout.
-        let held = if peer.capabilities.has(Capability::FlowReports) {
-            config.flow_control.send_buffer_size.saturating_mul(2)
-        } else {
-            0
-        };
+        let held = config.flow_control.send_buffer_size.saturating_mul(2);
         Self {
             large_from: config.flow_control.large_message_size,
-            max_batch: if peer.capabilities.has(Capability::Batches) {
-                MAX_BATCH_SIZE.min(peer.max_message as usize)
-            } else {
-                0
-            },
+            max_batch: MAX_BATCH_SIZE.min(peer.max_message as usize),
             max_message: peer.max_message as usize,
             flows,
             flow_outputs: Vec::new(),
@@ -248,8 +228,6 @@ impl Outbox {
             full: 0,
             skipped: 0,
             is_unreachable: false,
-            framing,
-            accepts_shapes: peer.capabilities.has(Capability::Shapes),
             is_strict: config.strict_names,
             schemas: Vec::new(),
             schema_ids: HashMap::default(),
@@ -345,7 +323,7 @@ impl Outbox {
         if id >= MAX_SCHEMAS {
             return None;
         }
-        self.schemas.push(if self.accepts_shapes { schema.marked(self.is_strict) } else { schema.without_shape() });
+        self.schemas.push(schema.marked(self.is_strict));
         self.schema_ids.insert(schema.clone(), id);
         Some(id)
     }

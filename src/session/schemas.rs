@@ -84,7 +84,6 @@ type RequestKey = (usize, Option<(usize, bool)>);
 /// Schemas and methods that this node has declared in a session.
 #[derive(Debug)]
 pub(crate) struct SentSchemas {
-    accepts_shapes: bool,
     is_strict: bool,
     list: Vec<CallSchema>,
     /// Size of all declarations, in bytes.
@@ -95,15 +94,8 @@ pub(crate) struct SentSchemas {
 }
 
 impl SentSchemas {
-    pub(crate) fn new(accepts_shapes: bool, is_strict: bool) -> Self {
-        Self {
-            accepts_shapes,
-            is_strict,
-            list: Vec::new(),
-            size: 0,
-            requests: BTreeMap::new(),
-            responses: BTreeMap::new(),
-        }
+    pub(crate) fn new(is_strict: bool) -> Self {
+        Self { is_strict, list: Vec::new(), size: 0, requests: BTreeMap::new(), responses: BTreeMap::new() }
     }
 
     /// Returns the reference to the schema of a type.
@@ -120,10 +112,7 @@ impl SentSchemas {
         if let Some(number) = known {
             return CallSchemaRef::Indexed(*number);
         }
-        let mut call_schema = CallSchema { schema: kind.schema.marked(self.is_strict), ..kind.call_schema(usage) };
-        if !self.accepts_shapes {
-            call_schema = CallSchema::new(&call_schema.method, kind.schema.without_shape());
-        }
+        let call_schema = CallSchema { schema: kind.schema.marked(self.is_strict), ..kind.call_schema(usage) };
         let number = self.list.len() as u64 + 1;
         if number > MAX_CALL_SCHEMAS {
             return CallSchemaRef::Literal(Box::new(call_schema));

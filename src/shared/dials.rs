@@ -355,7 +355,7 @@ impl Shared {
 fn offer(session: &Arc<Session>, message: DialledMessage) {
     let DialledMessage { mailbox, schema, trace, body, call, needs_connection, done } = message;
     let messages = session.messages();
-    if messages.accepts(schema, body.len())
+    if body.len() <= session.max_message
         && let Some(schema) = messages.declare(schema)
     {
         let body = Body::Shared(&body);

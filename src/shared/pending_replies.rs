@@ -7,13 +7,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::hash::BuildHasher;
-use std::ops::RangeInclusive;
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use tokio::sync::oneshot;
 
-use crate::id::{MailboxId, NodeId};
+use crate::id::NodeId;
 use crate::proto::sessions::SessionId;
 use crate::util::sync::lock;
 use crate::wire::{AttemptId, CallSchema, Explanation, ReplyFailure};
@@ -32,8 +31,8 @@ pub(crate) struct PendingReplies {
 #[derive(Debug, Default)]
 struct State {
     waiting: BTreeMap<AttemptId, PendingReply>,
-    /// Each attempt after the [`node_key`] and the serial of its mailbox.
-    by_target: BTreeSet<(u64, u64, AttemptId)>,
+    /// Each attempt after the [`node_key`] of its target.
+    by_target: BTreeSet<(u64, AttemptId)>,
 }
 
 /// Returns a number that few nodes share, because names are slow to compare.
@@ -75,7 +74,8 @@ impl ArrivedReply {
 #[derive(Debug)]
 struct PendingReply {
     secret: [u8; 8],
-    target: MailboxId,
+    /// The node of the mailbox.
+    target: NodeId,
     /// The session through which the message was sent.
     session: Option<SessionId>,
     /// The mailbox was closed, but its last replies may still arrive.
@@ -129,19 +129,19 @@ impl PendingReplies {
         ReplyTicket { serial: *last, secret: unused_secrets.pop().expect("the list was just filled") }
     }
 
-    /// Registers an attempt that is about to be sent to a mailbox. Returns `None` if too many are pending.
+    /// Registers an attempt that is about to be sent to a mailbox of a node. Returns `None` if too many are pending.
     pub(crate) fn register(
         &self,
         id: AttemptId,
         secret: [u8; 8],
-        target: &MailboxId,
+        target: &NodeId,
     ) -> Option<oneshot::Receiver<ReplyOutcome>> {
         let mut state = lock(&self.state);
         if state.waiting.len() >= self.max {
             return None;
         }
         let (done, outcome) = oneshot::channel();
-        state.by_target.insert((node_key(target.node()), target.serial(), id));
+        state.by_target.insert((node_key(target), id));
         state.waiting.insert(
             id,
             PendingReply { secret, target: target.clone(), session: None, is_closing: false, was_read: false, done },
@@ -174,8 +174,8 @@ impl PendingReplies {
         let mut state = lock(&self.state);
         let attempts = state.waiting.range(AttemptId { serial, attempt: 0 }..=AttemptId { serial, attempt: u64::MAX });
         let attempts = attempts.filter(|(_, pending)| pending.secret == secret);
-        let is_forwarded = attempts.clone().all(|(_, pending)| pending.target.node() != from);
-        let mut ids = attempts.filter(|(_, pending)| is_forwarded || pending.target.node() == from).map(|(id, _)| *id);
+        let is_forwarded = attempts.clone().all(|(_, pending)| pending.target != *from);
+        let mut ids = attempts.filter(|(_, pending)| is_forwarded || pending.target == *from).map(|(id, _)| *id);
         let first = ids.next()?;
         let later: Vec<_> = ids.collect();
         let mut remove = |id| state.remove(id).expect("it was just found").done;
@@ -201,53 +201,35 @@ impl PendingReplies {
         })
     }
 
-    /// Marks the attempts to a mailbox that is closed or never existed. Returns whether there are any that were not marked
-    /// before.
-    pub(crate) fn start_closing(&self, node: &NodeId, mailbox: u64) -> bool {
-        let mut state = lock(&self.state);
-        let mut is_new = false;
-        for id in state.attempts_to(node, mailbox..=mailbox) {
-            let pending = state.waiting.get_mut(&id);
-            is_new |= pending.is_some_and(|pending| !std::mem::replace(&mut pending.is_closing, true));
-        }
-        is_new
-    }
-
-    /// Fails the attempts to a mailbox that is closed or never existed.
-    pub(crate) fn mailbox_closed(&self, node: &NodeId, mailbox: u64) {
-        self.end(
-            |state| state.attempts_to(node, mailbox..=mailbox),
-            |_| ReplyOutcome::Failed(ReplyFailure::MailboxClosed),
-        );
-    }
-
     /// Fails the attempts that were sent through an ended session with this peer.
     pub(crate) fn session_ended(&self, peer: &NodeId, session: SessionId) {
         let select = |state: &State| {
-            let mut ids = state.attempts_to(peer, 0..=u64::MAX);
+            let mut ids = state.attempts_to(peer);
             ids.retain(|id| state.waiting.get(id).is_some_and(|pending| pending.session == Some(session)));
             ids
         };
-        self.end(select, |was_read| ReplyOutcome::SessionEnded { was_read });
+        self.end(select);
     }
 
     /// Fails all attempts because the node has stopped.
     pub(crate) fn end_all(&self) {
-        self.end(|state| state.waiting.keys().copied().collect(), |was_read| ReplyOutcome::SessionEnded { was_read });
+        self.end(|state| state.waiting.keys().copied().collect());
     }
 
-    /// Ends the selected attempts. `outcome` receives whether the message was read.
-    fn end(&self, select: impl FnOnce(&State) -> Vec<AttemptId>, outcome: impl Fn(bool) -> ReplyOutcome) {
+    /// Fails the selected attempts.
+    fn end(&self, select: impl FnOnce(&State) -> Vec<AttemptId>) {
         let mut state = lock(&self.state);
         let ended = select(&state);
         let waiting: Vec<_> = ended.into_iter().filter_map(|id| state.remove(id)).collect();
         drop(state);
-        waiting.into_iter().rev().for_each(|pending| drop(pending.done.send(outcome(pending.was_read))));
+        for PendingReply { done, was_read, .. } in waiting.into_iter().rev() {
+            let _ = done.send(ReplyOutcome::SessionEnded { was_read });
+        }
     }
 
     /// Returns whether an attempt to a mailbox of a node is pending.
     pub(crate) fn has_calls_to(&self, node: &NodeId) -> bool {
-        !lock(&self.state).attempts_to(node, 0..=u64::MAX).is_empty()
+        !lock(&self.state).attempts_to(node).is_empty()
     }
 
     /// Returns the number of pending attempts.
@@ -257,23 +239,22 @@ impl PendingReplies {
 }
 
 impl State {
-    fn attempts_to(&self, node: &NodeId, mailboxes: RangeInclusive<u64>) -> Vec<AttemptId> {
+    fn attempts_to(&self, node: &NodeId) -> Vec<AttemptId> {
         if self.waiting.is_empty() {
             return Vec::new();
         }
-        let bound = |mailbox, id| (node_key(node), mailbox, AttemptId { serial: id, attempt: id });
-        let range = bound(*mailboxes.start(), 0)..=bound(*mailboxes.end(), u64::MAX);
-        let ids = self.by_target.range(range).map(|(_, _, id)| *id);
-        ids.filter(|id| self.waiting[id].target.node() == node).collect()
+        let bound = |id| (node_key(node), AttemptId { serial: id, attempt: id });
+        let ids = self.by_target.range(bound(0)..=bound(u64::MAX)).map(|(_, id)| *id);
+        ids.filter(|id| self.waiting[id].target == *node).collect()
     }
 
     fn sent_to(&mut self, node: &NodeId, id: AttemptId) -> Option<&mut PendingReply> {
-        self.waiting.get_mut(&id).filter(|pending| pending.target.node() == node)
+        self.waiting.get_mut(&id).filter(|pending| pending.target == *node)
     }
 
     fn remove(&mut self, id: AttemptId) -> Option<PendingReply> {
         let pending = self.waiting.remove(&id)?;
-        self.by_target.remove(&(node_key(pending.target.node()), pending.target.serial(), id));
+        self.by_target.remove(&(node_key(&pending.target), id));
         Some(pending)
     }
 }

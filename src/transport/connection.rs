@@ -530,9 +530,8 @@ pub(crate) fn rejection_error(code: CloseCode, reason: &[u8], by_peer: bool) -> 
         CloseCode::TRUST_CHANGED => ConnectError::Auth(AuthError::TrustChanged),
         CloseCode::SHUTDOWN if by_peer => ConnectError::PeerShuttingDown,
         CloseCode::SHUTDOWN => ConnectError::Shutdown,
-        CloseCode::UNSUPPORTED_VERSION | CloseCode::PROTOCOL_VIOLATION | CloseCode::FRAME_TOO_LARGE => {
-            ConnectError::ProtocolViolation
-        }
+        CloseCode::UNSUPPORTED_VERSION => ConnectError::UnsupportedVersion,
+        CloseCode::PROTOCOL_VIOLATION | CloseCode::FRAME_TOO_LARGE => ConnectError::ProtocolViolation,
         _ => ConnectError::ConnectionLost,
     }
 }

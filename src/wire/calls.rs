@@ -34,20 +34,18 @@ layouts! {
         0x27 = Reply { serial: u64, secret: [u8; 8], call_schema: CallSchemaRef },
         /// End of a call whose request has another type than the method takes. The schema is that of the method.
         0x28 = TypeMismatch { id: u64, call_schema: CallSchemaRef },
-        /// Report on a call to a mailbox of the sender. This frame and the next two are only sent to peers with
-        /// [`Capability::MailboxCalls`](super::Capability::MailboxCalls).
+        /// Report on a call to a mailbox of the sender.
         0x29 = NoReply { id: AttemptId, failure: ReplyFailure },
         /// End of a call whose message has another type than the mailbox takes. The schema is that of the mailbox.
         0x2a = MessageTypeMismatch { id: AttemptId, call_schema: CallSchemaRef },
         /// The sender leaves. Its mailboxes read no more calls of the receiver, and each call that they have read has a
         /// reply or a report before the GOAWAY.
         0x2b = MailboxCallsDrained,
-        /// Like `End`, with a text. This frame and the next one are only sent to peers with [`Capability::Shapes`](super::Capability::Shapes).
+        /// Like `End`, with a text.
         0x2c = Explained { id: u64, items: u64, explanation: Explanation },
         /// Like `NoReply`, with a text.
         0x2d = MessageExplained { id: AttemptId, explanation: Explanation },
-        /// Request of a call whose caller then streams requests with the schema `items`. This frame and the following
-        /// ones are only sent to peers with [`Capability::Streams`](super::Capability::Streams).
+        /// Request of a call whose caller then streams requests with the schema `items`.
         0x2e = StreamingRequest { id: u64, call_schema: CallSchemaRef, items: CallSchemaRef, timeout_ms: u64, options: RequestOptions },
         /// A streamed request, counted from 0.
         0x2f = RequestItem { id: u64, number: u64, call_schema: CallSchemaRef },
@@ -61,8 +59,7 @@ layouts! {
         0x33 = RequestAwaited { id: u64, number: u64, size: u64 },
         /// The handler reads no more streamed requests. The call continues.
         0x34 = StopRequests { id: u64 },
-        /// The streamed responses are complete after the given number, and the handler continues. This frame and the
-        /// following ones are only sent to peers with [`Capability::FlowReports`](super::Capability::FlowReports).
+        /// The streamed responses are complete after the given number, and the handler continues.
         0x35 = ResponseEnd { id: u64, items: u64 },
         /// The sender of streamed responses gives up credit. Both sides count these bytes as sent and read.
         0x36 = ResponseCreditReturned { id: u64, bytes: u64 },

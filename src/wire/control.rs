@@ -15,12 +15,8 @@ layouts! {
     pub(crate) enum ControlFrame {
         /// The dialler has accepted the responder's HELLO.
         0x02 = HelloAck,
-        /// Limit of a flow: the total number of bytes that may be sent to the mailbox in this session. `seq` is that of
-        /// the last received request of the flow.
-        0x03 = MaxData { mailbox: u64, seq: u64, limit: u64 },
-        /// The sender has sent `sent` bytes and needs credit up to `limit`. The request with the highest `seq` of a
-        /// flow is valid. With shared credit, it asks for the next `MailboxRead`, and `limit - sent` is the window that the
-        /// flow needs.
+        /// Asks for the next `MailboxRead`. The sender has sent `sent` bytes, and `limit - sent` is the window that the flow
+        /// needs. `seq` is ignored.
         0x04 = Blocked { mailbox: u64, seq: u64, sent: u64, limit: u64 },
         /// The mailbox does not exist or is closed.
         0x05 = MailboxClosed { mailbox: u64 },
@@ -30,14 +26,6 @@ layouts! {
         0x08 = GoAway { code: CloseCode, streams: u64 },
         /// The sender has read all streams that the GOAWAY of the peer counted.
         0x09 = GoAwayAck,
-        /// The sender will not send beyond this limit, and ignores `MAX_DATA` frames that were sent before this frame
-        /// arrives.
-        0x0a = CreditReturned { mailbox: u64, seq: u64, limit: u64 },
-        /// Reports whether messages wait for credit at the sender. If they do, the receiver returns credit of cancelled
-        /// messages.
-        0x0b = CreditScarce { seq: u64, on: bool },
-        /// Windows of the sender are small because it has many flows. The receiver returns the credit of unused ones.
-        0x0c = ReclaimIdleCredit,
         /// Number of undecodable messages from the receiver since the last frame of this type.
         0x0d = Undecodable { reason: DecodeFailure, messages: u64 },
         /// Acknowledges a broadcast frame. All mailboxes accepted the message, except for the closed ones.
@@ -62,16 +50,9 @@ layouts! {
         /// The NAT of `from` has given it a new address. `to` dials it, so that its own NAT lets the packets of their
         /// direct connection pass again. A relay of `to` forwards the frame, with the address that it sees itself.
         0x50 = AddressChanged { from: ShortId, to: ShortId, address: SocketAddr },
-        /// A mailbox does not keep up with a sender that lacks credit, or has caught up. The report with the greatest
-        /// `seq` applies. This frame and the next two are only sent to peers with [`Capability::FlowReports`](super::Capability::FlowReports).
-        0x3a = MailboxFull { mailbox: u64, seq: u64, on: bool },
-        /// Messages that the sender has accepted need this limit, although their mailbox is full or the session closes.
-        /// The response is `MaxData` if there is memory for them. Otherwise a closing sender gets `MailboxClosed`.
-        0x3b = Promised { mailbox: u64, limit: u64, is_closing: bool },
         /// A large frame on this QUIC stream waits for memory, or has got it. Meanwhile its sender writes no more of it,
         /// and starts no other.
         0x3c = PauseStream { stream: u64, on: bool },
-        /// This frame and the next four are only sent to peers with [`Capability::SharedCredit`](super::Capability::SharedCredit).
         0x30 = SharedCredit { grant: CreditGrant },
         0x31 = SharedCreditWanted { demand: CreditDemand },
         /// Sum of the shared credit that the sender has given back in this session.
@@ -80,13 +61,13 @@ layouts! {
         /// Number of the received broadcast messages in this session, counted for each mailbox.
         0x34 = BroadcastsReceived { total: u64 },
         /// Asks the receiver to check that the name of the sender, or an address that it advertises, leads to it. A
-        /// receiver that is busy or has an older version does not respond.
+        /// receiver that is busy does not respond.
         0x51 = DialBack,
         /// Response to `DialBack`.
         0x52 = DialBackResponse { status: DialBackStatus },
-        /// The sender has a zone, and receives casts faster than it completes them. Nodes up to 0.1.2 skip this frame.
+        /// The sender has a zone, and receives casts faster than it completes them.
         0x53 = CastsPileUp,
-        /// A gate tells its guest how badly it is cut off from its cluster, from 0 to 255. Nodes up to 0.1.3 skip this frame.
+        /// A gate tells its guest how badly it is cut off from its cluster, from 0 to 255.
         0x54 = GateImpaired { impairment: u32 },
     }
 }
@@ -131,24 +112,6 @@ codes! {
 impl ControlFrame {
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
         self.put_frame(out);
-    }
-
-    /// Returns false for a frame that belongs to the other kind of credit.
-    pub(crate) fn suits(&self, shares_credit: bool) -> bool {
-        match self {
-            Self::MaxData { .. }
-            | Self::CreditReturned { .. }
-            | Self::CreditScarce { .. }
-            | Self::ReclaimIdleCredit
-            | Self::MailboxFull { .. }
-            | Self::Promised { .. } => !shares_credit,
-            Self::SharedCredit { .. }
-            | Self::SharedCreditWanted { .. }
-            | Self::SharedCreditReturned { .. }
-            | Self::MailboxRead { .. }
-            | Self::BroadcastsReceived { .. } => shares_credit,
-            _ => true,
-        }
     }
 
     /// Decodes a frame. Returns `None` if it can be skipped.

@@ -1,4 +1,4 @@
-//! Values of the flow control with [shared credit](super::Capability::SharedCredit). Sizes are in bytes.
+//! Values of the flow control of messages. Sizes are in bytes.
 
 use super::layout::{codes, layouts};
 
@@ -36,7 +36,7 @@ impl ReaderState {
 }
 
 layouts! {
-    /// Limits of a node for each peer with shared credit.
+    /// Limits of a node for each peer.
     #[derive(Copy, Default)]
     pub(crate) struct MailboxLimits {
         /// Number of unread messages that a mailbox takes without a grown window, and the size of their bodies.

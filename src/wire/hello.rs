@@ -14,17 +14,22 @@ use crate::id::NodeName;
 
 const HELLO_MAGIC: &[u8; 4] = b"DSTB";
 
-/// Minor version of this wire format. Peers with a higher one also support this one.
-pub(crate) const MINOR: u16 = 2;
+/// Minor version of this wire format. Each release raises it, so that a later one can refuse that release.
+pub(crate) const MINOR: u16 = 3;
+
+/// Minor version of the previous release, which is the oldest one that this release accepts.
+pub(super) const MIN_MINOR: u16 = 2;
+
+/// Bits of [`Hello::capabilities`] that each node sets. Without them, version 0.1.6 would use a protocol that this one lacks.
+pub(crate) const CAPABILITIES: u64 = 0x7f;
 
 /// Position of the byte in [`Hello::capabilities`] that has the memory for the incomplete frames of one peer, as a power
 /// of two.
 const FRAME_BUDGET_SHIFT: u32 = 56;
 
-/// Range of that exponent, and its value for nodes that send zero.
+/// Range of that exponent.
 const MIN_FRAME_BUDGET_BITS: u64 = 16;
 const MAX_FRAME_BUDGET_BITS: u64 = 30;
-const DEFAULT_FRAME_BUDGET_BITS: u64 = 25;
 
 /// Position of the byte in [`Hello::capabilities`] that has the impairment of the present gate of a guest.
 const IMPAIRMENT_SHIFT: u32 = 48;
@@ -48,7 +53,7 @@ codes! {
         Relay = 2,
         /// The connection serves the session of a hidden node, which is no member.
         Hidden = 3,
-        /// The connection authenticates a tunnel. It exists only inside a WebSocket, so older nodes never receive it.
+        /// The connection authenticates a tunnel. It exists only inside a WebSocket.
         Tunnel = 4,
     }
 }
@@ -60,7 +65,7 @@ pub(crate) struct Hello {
     /// 1 for the dialler, 2 for the responder.
     pub(crate) role: u8,
     pub(crate) generation: u64,
-    /// Bits of the sender's [`Capabilities`](super::Capabilities), and its [frame budget](Self::frame_budget).
+    /// [`CAPABILITIES`], and the sender's [frame budget](Self::frame_budget).
     pub(crate) capabilities: u64,
     /// Maximum size of a body that the sender accepts, in bytes.
     pub(crate) max_message: u32,
@@ -78,7 +83,7 @@ pub(crate) struct Hello {
     pub(crate) peer_sessions_ended: u64,
     /// Initial window of each mailbox of the sender, in bytes.
     pub(crate) initial_window: u32,
-    /// Maximum number of the sender's mailboxes to which one session may send.
+    /// Ignored. Version 0.1.6 takes it instead of [`MailboxLimits::flows`] if it is greater.
     pub(crate) max_mailboxes: u32,
     pub(crate) mode: Mode,
     pub(crate) proof: [u8; 32],
@@ -126,10 +131,7 @@ impl Hello {
 
     /// Returns the memory that the sender has for the incomplete frames of one peer, in bytes.
     pub(crate) fn frame_budget(&self) -> usize {
-        match self.capabilities >> FRAME_BUDGET_SHIFT {
-            0 => 1 << DEFAULT_FRAME_BUDGET_BITS,
-            bits => 1 << bits.clamp(MIN_FRAME_BUDGET_BITS, MAX_FRAME_BUDGET_BITS),
-        }
+        1 << (self.capabilities >> FRAME_BUDGET_SHIFT).clamp(MIN_FRAME_BUDGET_BITS, MAX_FRAME_BUDGET_BITS)
     }
 
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
@@ -152,13 +154,9 @@ impl Hello {
         body.extend_from_slice(&self.max_mailboxes.to_be_bytes());
         self.mode.put(&mut body);
         body.extend_from_slice(&self.proof);
-        if self.minor >= 1 {
-            self.observed_address.put(&mut body);
-            self.purpose.put(&mut body);
-        }
-        if self.minor >= 2 {
-            self.mailbox_limits.put(&mut body);
-        }
+        self.observed_address.put(&mut body);
+        self.purpose.put(&mut body);
+        self.mailbox_limits.put(&mut body);
         put_frame(out, HELLO, body.len(), |out| out.extend_from_slice(&body));
     }
 
@@ -172,6 +170,9 @@ impl Hello {
             return Err(WireError::Value("magic"));
         }
         let minor = u16::from_be_bytes(take_array(&mut body)?);
+        if minor < MIN_MINOR {
+            return Err(WireError::OldVersion(minor));
+        }
         let role = take_u8(&mut body)?;
         let generation = take_be64(&mut body)?;
         let capabilities = take_be64(&mut body)?;
@@ -181,7 +182,7 @@ impl Hello {
         let name = take_node_name(&mut body)?;
         let addresses = take_list(&mut body, MAX_ADDRESSES)?;
         let flags = NodeFlags::take(&mut body)?;
-        let mut hello = Self {
+        let hello = Self {
             minor,
             role,
             generation,
@@ -199,17 +200,10 @@ impl Hello {
             max_mailboxes: take_be32(&mut body)?,
             mode: Mode::take(&mut body)?,
             proof: take_array(&mut body)?,
-            observed_address: None,
-            purpose: Purpose::Session,
-            mailbox_limits: MailboxLimits::default(),
+            observed_address: Wire::take(&mut body)?,
+            purpose: Purpose::take(&mut body)?,
+            mailbox_limits: Wire::take(&mut body)?,
         };
-        if minor >= 1 {
-            hello.observed_address = Wire::take(&mut body)?;
-            hello.purpose = Purpose::take(&mut body)?;
-        }
-        if minor >= 2 {
-            hello.mailbox_limits = Wire::take(&mut body)?;
-        }
         if minor <= MINOR {
             finished(&body)?;
         }

@@ -26,9 +26,9 @@ pub(crate) const MAX_PUBLICATION_SIZE: usize = 1024;
 /// A published value.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Published {
-    /// An envelope without a shape, which nodes of all versions read.
+    /// An envelope without a shape.
     pub(crate) envelope: Bytes,
-    /// Empty if the type has none, or a node before version 0.1.2 has sent or forwarded the value.
+    /// Empty if the type has none.
     pub(crate) shape: Bytes,
 }
 

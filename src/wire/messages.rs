@@ -21,12 +21,11 @@ pub(crate) enum MessageStreamFrame {
         schema: Schema,
     },
     Message(MessageFrame),
-    /// The message of a call to a mailbox. Only sent to peers with [`Capability::MailboxCalls`](super::Capability::MailboxCalls).
+    /// The message of a call to a mailbox.
     Call(MailboxCallHeader, MessageFrame),
     Batch(BatchFrame),
     Broadcast(BroadcastFrame),
-    /// This number of consecutive broadcasts, with their bodies as in a [batch]. This frame and the next one are only sent
-    /// to peers with [`Capability::SharedCredit`](super::Capability::SharedCredit).
+    /// This number of consecutive broadcasts, with their bodies as in a [batch].
     BroadcastBatch(BroadcastFrame, usize),
     AfterGaps(Vec<Gap>, Box<Self>),
 }
@@ -145,7 +144,7 @@ pub(crate) fn put_call_message_head(out: &mut Vec<u8>, call: &MailboxCallHeader,
 }
 
 impl BroadcastHeader {
-    /// Id of a frame that a peer with shared credit does not acknowledge.
+    /// Id of a frame that the receiver does not acknowledge.
     pub(crate) const NO_ACK: u64 = 0;
 
     fn put_fields(&self, out: &mut impl Fields) {

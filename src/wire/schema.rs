@@ -48,8 +48,7 @@ codes! {
         Incompatible = 1,
         /// The handler ran, and its response cannot be encoded.
         Unencodable = 2,
-        /// The handler ran, and one of its streams is incomplete. Only sent to peers with
-        /// [`Capability::Streams`](super::Capability::Streams).
+        /// The handler ran, and one of its streams is incomplete.
         Interrupted = 3,
     }
 }
@@ -147,8 +146,7 @@ impl Wire for Declaration {
     }
 }
 
-/// A schema at the end of a frame, followed by its shapes if it has any. Only peers with
-/// [`Capability::Shapes`](super::Capability::Shapes) accept these bytes.
+/// A schema at the end of a frame, followed by its shapes if it has any.
 pub(super) struct WithShapes;
 
 impl Form<Schema> for WithShapes {

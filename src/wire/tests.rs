@@ -10,7 +10,7 @@ use super::batch::BatchFrame;
 use super::credit::{CreditDemand, CreditGrant, MailboxLimits, ReadReport, ReaderState, Tier};
 use super::directory::DirectoryFrame;
 use super::gaps::Gap;
-use super::hello::MAX_CODECS;
+use super::hello::{MAX_CODECS, MIN_MINOR};
 use super::membership::ShortId;
 use super::messages::{BATCH, BROADCAST};
 use super::primitives::{MAX_VARINT, peek_varint, put_text, varint_len};
@@ -189,38 +189,28 @@ fn hello_of_a_later_minor_version_is_accepted() {
     assert_eq!(Hello::decode(Frame { kind: HELLO, body: body.into() }), Ok(hello));
 }
 
+/// This HELLO has the form of versions 0.1.0 to 0.1.2. It lacks the last field of today's.
 #[test]
-fn hello_of_minor_version_0_keeps_its_bytes() {
-    let samples = [
-        (
-            "01408c4453544200000101020304050607080000000000000000010000000201020470726f640b6140686f73743a343337\
-             3002040a00000211120620010db80000000000000000000000010050030000000000000006000000000000000700000000\
-             000000080001000000001000010101010101010101010101010101010101010101010101010101010101010101",
-            full_hello(),
-        ),
-        (
-            "014070445354420000020102030405060708000000000000000001000000000470726f640b6140686f73743a3433373000\
-             00000000000000000600000000000000070000000000000008000100000000100003010101010101010101010101010101\
-             0101010101010101010101010101010101",
-            bare_hello(),
-        ),
-    ];
-    for (hex, hello) in samples {
-        let flags = NodeFlags { relay: false, ..hello.flags };
-        let hello = Hello { minor: 0, flags, observed_address: None, purpose: Purpose::Session, ..hello };
-        assert_eq!(Any::Hello(hello.clone()).encoded(), from_hex(hex));
-        assert_eq!(Hello::decode(split_one(&from_hex(hex))), Ok(hello));
-    }
+fn hello_of_an_old_minor_version_is_refused_for_its_version() {
+    let old = "014072445354420001020102030405060708000000000000000001000000000470726f640b6140686f73743a3433373000\
+               00000000000000000600000000000000070000000000000008000100000000100003010101010101010101010101010101\
+               01010101010101010101010101010101010002";
+    assert_eq!(Hello::decode(split_one(&from_hex(old))), Err(WireError::OldVersion(1)));
+}
+
+/// A later release can refuse this one only by its minor version. So a new version of the crate raises both numbers.
+#[test]
+fn each_release_has_its_own_minor_version() {
+    assert_eq!((env!("CARGO_PKG_VERSION"), MIN_MINOR, MINOR), ("0.2.0", 2, 3));
 }
 
 #[test]
-fn hello_of_minor_version_0_has_no_purpose() {
-    let hello = Hello { minor: 0, observed_address: None, ..full_hello() };
-    let body = split_one(&Any::Hello(hello.clone()).encoded()).body;
-    assert!(body.ends_with(&hello.proof));
-    assert_eq!(Hello::decode(Frame { kind: HELLO, body: body.clone() }), Ok(hello));
-    let longer = [&body[..], &[0, 1]].concat().into();
-    assert_eq!(Hello::decode(Frame { kind: HELLO, body: longer }), Err(WireError::Trailing));
+fn hello_of_a_known_minor_version_has_no_further_fields() {
+    for minor in MIN_MINOR..=MINOR {
+        let body = split_one(&Any::Hello(Hello { minor, ..full_hello() }).encoded()).body;
+        let longer = [&body[..], &[0]].concat().into();
+        assert_eq!(Hello::decode(Frame { kind: HELLO, body: longer }), Err(WireError::Trailing));
+    }
 }
 
 #[test]
@@ -274,7 +264,7 @@ fn largest_hello_fits_the_size_limit() {
 #[test]
 fn values_out_of_range_are_rejected() {
     let control = |kind, body: &[u8]| ControlFrame::decode(Frame { kind, body: Bytes::copy_from_slice(body) });
-    assert_eq!(control(0x0b, &[1, 2]), Err(WireError::Value("flag")));
+    assert_eq!(control(0x3c, &[1, 2]), Err(WireError::Value("flag")));
     assert_eq!(control(0x0d, &[0, 1]), Err(WireError::Value("reason")));
     assert_eq!(control(0x4b, &[1; 16]), Err(WireError::Truncated));
     assert_eq!(control(0x4b, &[&[1; 16][..], &[3]].concat()), Err(WireError::Value("relay mode")));
@@ -555,27 +545,17 @@ fn golden() -> Vec<(&'static str, Any)> {
     let response = |status| ControlFrame::RelayResponse { from, to, status };
     vec![
         (
-            "0140954453544200010101020304050607080000000000000000010000000201020470726f640b6140686f73743a343337\
+            "0140984453544200020101020304050607080000000000000000010000000201020470726f640b6140686f73743a343337\
              3002040a00000211120620010db80000000000000000000000010050070000000000000006000000000000000700000000\
              000000080001000000001000010101010101010101010101010101010101010101010101010101010101010101\
-             01040a0000031f9001",
+             01040a0000031f9001000000",
             Any::Hello(full_hello()),
-        ),
-        (
-            "014072445354420001020102030405060708000000000000000001000000000470726f640b6140686f73743a3433373000\
-             00000000000000000600000000000000070000000000000008000100000000100003010101010101010101010101010101\
-             01010101010101010101010101010101010002",
-            Any::Hello(bare_hello()),
         ),
         (
             "014076445354420002020102030405060708000000000000000001000000000470726f640b6140686f73743a3433373000\
              00000000000000000600000000000000070000000000000008000100000000100003010101010101010101010101010101\
              0101010101010101010101010101010101000244000203",
-            Any::Hello(Hello {
-                minor: 2,
-                mailbox_limits: MailboxLimits { messages: 1024, bytes: 2, flows: 3 },
-                ..bare_hello()
-            }),
+            Any::Hello(Hello { mailbox_limits: MailboxLimits { messages: 1024, bytes: 2, flows: 3 }, ..bare_hello() }),
         ),
         ("300401020109", Any::Control(ControlFrame::SharedCredit { grant })),
         ("310402030405", Any::Control(ControlFrame::SharedCreditWanted { demand })),
@@ -585,7 +565,6 @@ fn golden() -> Vec<(&'static str, Any)> {
         ("18080003010506000107", Any::Messages(MessageStreamFrame::BroadcastBatch(batched, 1))),
         ("190f010502110a058001117003626f6479", Any::Messages(MessageStreamFrame::AfterGaps(vec![gap], after_gap))),
         ("0200", Any::Control(ControlFrame::HelloAck)),
-        ("0306050280100000", Any::Control(ControlFrame::MaxData { mailbox: 5, seq: 2, limit: 1 << 20 })),
         ("04050502324064", Any::Control(ControlFrame::Blocked { mailbox: 5, seq: 2, sent: 50, limit: 100 })),
         ("050105", Any::Control(ControlFrame::MailboxClosed { mailbox: 5 })),
         ("0608c000010000000000", Any::Control(ControlFrame::Ping { seq: 1 << 40 })),
@@ -611,17 +590,12 @@ fn golden() -> Vec<(&'static str, Any)> {
             "501701020304050607080000000000000009040a0000021112",
             Any::Control(ControlFrame::AddressChanged { from, to, address: full_hello().addresses[0] }),
         ),
-        ("0a0305023c", Any::Control(ControlFrame::CreditReturned { mailbox: 5, seq: 2, limit: 60 })),
-        ("3a03050301", Any::Control(ControlFrame::MailboxFull { mailbox: 5, seq: 3, on: true })),
         ("3c020601", Any::Control(ControlFrame::PauseStream { stream: 6, on: true })),
         ("5100", Any::Control(ControlFrame::DialBack)),
         ("520100", Any::Control(ControlFrame::DialBackResponse { status: DialBackStatus::Reached })),
         ("520101", Any::Control(ControlFrame::DialBackResponse { status: DialBackStatus::NoAddress })),
         ("520102", Any::Control(ControlFrame::DialBackResponse { status: DialBackStatus::NoResponse })),
         ("520103", Any::Control(ControlFrame::DialBackResponse { status: DialBackStatus::OtherNode })),
-        ("3b03050701", Any::Control(ControlFrame::Promised { mailbox: 5, limit: 7, is_closing: true })),
-        ("0b020301", Any::Control(ControlFrame::CreditScarce { seq: 3, on: true })),
-        ("0c00", Any::Control(ControlFrame::ReclaimIdleCredit)),
         ("0d020107", Any::Control(ControlFrame::Undecodable { reason: DecodeFailure::Tag, messages: 7 })),
         ("0d020207", Any::Control(ControlFrame::Undecodable { reason: DecodeFailure::Version, messages: 7 })),
         ("0d020307", Any::Control(ControlFrame::Undecodable { reason: DecodeFailure::Malformed, messages: 7 })),
@@ -836,7 +810,7 @@ fn with_greatest_numbers(body: &[u8], is_accepted: impl Fn(&[u8]) -> bool) -> Ve
 
 fn full_hello() -> Hello {
     Hello {
-        minor: 1,
+        minor: 2,
         role: 1,
         generation: 0x0102_0304_0506_0708,
         capabilities: 0,
@@ -910,47 +884,41 @@ fn any_frame() -> impl Strategy<Value = Any> {
 }
 
 fn control() -> impl Strategy<Value = ControlFrame> {
-    (0..30u8, number(), number(), number(), any::<(u32, bool)>()).prop_map(|(kind, mailbox, seq, limit, (code, on))| {
+    (0..24u8, number(), number(), number(), any::<(u32, bool)>()).prop_map(|(kind, mailbox, seq, limit, (code, on))| {
         let (from, to) = (ShortId(mailbox), ShortId(seq));
         let address = SocketAddr::from((code.to_be_bytes(), limit as u16));
         let tier = Tier::ALL[code as usize % 3];
         match kind {
             0 => ControlFrame::HelloAck,
-            1 => ControlFrame::MaxData { mailbox, seq, limit },
-            2 => ControlFrame::Blocked { mailbox, seq, sent: limit / 2, limit },
-            3 => ControlFrame::CreditReturned { mailbox, seq, limit },
-            4 => ControlFrame::MailboxClosed { mailbox },
-            5 => ControlFrame::Ping { seq },
-            6 => ControlFrame::Pong { seq },
-            7 => ControlFrame::CreditScarce { seq, on },
-            8 => ControlFrame::ReclaimIdleCredit,
-            9 => ControlFrame::Undecodable { reason: DecodeFailure::ALL[code as usize % 3], messages: limit },
-            10 => ControlFrame::BroadcastAck { id: mailbox, closed: vec![seq, limit] },
-            11 => ControlFrame::GoAway { code: CloseCode(code), streams: limit },
-            12 => ControlFrame::CallsDrained,
-            13 => ControlFrame::ObservedAddress { address },
-            14 => ControlFrame::RelayRequest { from, to, mode: RelayMode::ALL[usize::from(on)] },
-            15 => ControlFrame::RelayResponse { from, to, status: RelayStatus::ALL[code as usize % 3] },
-            16 => ControlFrame::Candidates { is_hard_nat: on, addresses: vec![address; code as usize % 9] },
-            17 => ControlFrame::Sync,
-            18 => ControlFrame::AddressChanged { from, to, address },
-            19 => ControlFrame::MailboxFull { mailbox, seq, on },
-            20 => ControlFrame::Promised { mailbox, limit, is_closing: on },
-            21 => ControlFrame::PauseStream { stream: seq, on },
-            22 => ControlFrame::DialBack,
-            23 => ControlFrame::DialBackResponse {
+            1 => ControlFrame::Blocked { mailbox, seq, sent: limit / 2, limit },
+            2 => ControlFrame::MailboxClosed { mailbox },
+            3 => ControlFrame::Ping { seq },
+            4 => ControlFrame::Pong { seq },
+            5 => ControlFrame::Undecodable { reason: DecodeFailure::ALL[code as usize % 3], messages: limit },
+            6 => ControlFrame::BroadcastAck { id: mailbox, closed: vec![seq, limit] },
+            7 => ControlFrame::GoAway { code: CloseCode(code), streams: limit },
+            8 => ControlFrame::CallsDrained,
+            9 => ControlFrame::ObservedAddress { address },
+            10 => ControlFrame::RelayRequest { from, to, mode: RelayMode::ALL[usize::from(on)] },
+            11 => ControlFrame::RelayResponse { from, to, status: RelayStatus::ALL[code as usize % 3] },
+            12 => ControlFrame::Candidates { is_hard_nat: on, addresses: vec![address; code as usize % 9] },
+            13 => ControlFrame::Sync,
+            14 => ControlFrame::AddressChanged { from, to, address },
+            15 => ControlFrame::PauseStream { stream: seq, on },
+            16 => ControlFrame::DialBack,
+            17 => ControlFrame::DialBackResponse {
                 status: DialBackStatus::ALL[code as usize % DialBackStatus::ALL.len()],
             },
-            24 => ControlFrame::SharedCredit { grant: CreditGrant { tier, seq, is_served: on, limit } },
-            25 => ControlFrame::SharedCreditWanted { demand: CreditDemand { tier, seq, first: mailbox, total: limit } },
-            26 => ControlFrame::SharedCreditReturned { total: limit },
-            27 => {
+            18 => ControlFrame::SharedCredit { grant: CreditGrant { tier, seq, is_served: on, limit } },
+            19 => ControlFrame::SharedCreditWanted { demand: CreditDemand { tier, seq, first: mailbox, total: limit } },
+            20 => ControlFrame::SharedCreditReturned { total: limit },
+            21 => {
                 let reader = ReaderState::ALL[code as usize % ReaderState::ALL.len()];
                 let report =
                     ReadReport { seq, messages: limit / 2, cost: limit, window: seq / 2, share: seq / 3, reader };
                 ControlFrame::MailboxRead { mailbox, report }
             }
-            28 => ControlFrame::BroadcastsReceived { total: limit },
+            22 => ControlFrame::BroadcastsReceived { total: limit },
             _ => ControlFrame::GoAwayAck,
         }
     })
@@ -1025,13 +993,13 @@ fn call() -> impl Strategy<Value = CallFrame> {
 fn hello() -> impl Strategy<Value = Hello> {
     let address = (any::<std::net::IpAddr>(), any::<u16>()).prop_map(SocketAddr::from);
     (
-        (any::<u16>(), any::<u8>(), any::<[u64; 5]>(), any::<[u32; 3]>()),
+        (MIN_MINOR.., any::<u8>(), any::<[u64; 5]>(), any::<[u32; 3]>()),
         (vec(any::<u8>(), 0..=MAX_CODECS), "[a-z.]{0,64}", "[a-z]{1,20}@[a-z]{1,20}"),
         (vec(address, 0..=MAX_ADDRESSES), any::<[bool; 5]>(), 0..3usize, any::<[u8; 32]>()),
     )
         .prop_map(|((minor, role, longs, ints), (codecs, cluster, name), (addresses, flags, mode, proof))| Hello {
-            observed_address: addresses.first().copied().filter(|_| minor > 0 && flags[3]),
-            purpose: if minor > 0 && flags[4] { Purpose::Relay } else { Purpose::Session },
+            observed_address: addresses.first().copied().filter(|_| flags[3]),
+            purpose: if flags[4] { Purpose::Relay } else { Purpose::Session },
             minor,
             role,
             generation: longs[0],

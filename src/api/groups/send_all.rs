@@ -55,9 +55,8 @@ impl Groups {
 ///
 /// # Slow members
 /// A member that makes progress within the [patience](Self::patience) receives all messages, and the slowest one sets the
-/// pace. Progress is any message that its mailbox reads, or data that arrives while the path is the limit. On a node before
-/// version 0.1.3, a mailbox must read 16 KiB to show progress. If the progress makes no space within the patience, the
-/// message enters the full mailbox, up to twice its capacity.
+/// pace. Progress is any message that its mailbox reads, or data that arrives while the path is the limit. If the
+/// progress makes no space within the patience, the message enters the full mailbox, up to twice its capacity.
 ///
 /// A slow member thus delays one `send_all` by less than twice the patience. If the node of the member has no memory
 /// left for the message, it waits in a queue of the sender instead. The delay is longer only if the mailbox already

@@ -40,13 +40,12 @@ pub struct NodeInfo {
     pub issues: Vec<String>,
     /// Usage of limits.
     pub limits: Vec<LimitUsage>,
-    /// An entry for each of the [`issues`](Self::issues), in the same order. Use it instead of parsing their texts. Empty for a
-    /// node before version 0.1.5.
+    /// An entry for each of the [`issues`](Self::issues), in the same order. Use it instead of parsing their texts.
     #[serde(default)]
     pub issue_details: Vec<IssueInfo>,
 }
 
-/// [`NodeInfo`] before version 0.1.5.
+/// [`NodeInfo`] as versions before 0.1.5 have written it, which a stored envelope may contain.
 #[derive(Serialize, Deserialize, Message)]
 #[message(crate = crate, tag = "distribute.inspection.node")]
 struct NodeInfoV1 {

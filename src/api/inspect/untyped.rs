@@ -46,7 +46,7 @@ pub struct ServedType {
 }
 
 impl Signature {
-    /// Lists the methods with a prefix. Version 0.1.1 lacks it.
+    /// Lists the methods with a prefix.
     pub const LIST: Method<PageRequest, Page<Self>> = Method::new("distribute.inspection.signatures");
 
     pub(super) fn new(name: String, kind: CallKind, types: [TypeInfo; 2]) -> Self {

@@ -92,9 +92,8 @@ pub enum HealthIssue {
     /// [`local_ip_toward`](crate::node::local_ip_toward).
     ///
     /// The node asks one connected member every 20 s, and reports the third failure in a row. The first success ends
-    /// the issue, and the next check follows 10 minutes later. Outbound-only nodes do not take part, nor do nodes before
-    /// version 0.1.2. The check does not detect a closed port if the name has the IP address from which this node sends,
-    /// as behind a firewall.
+    /// the issue, and the next check follows 10 minutes later. Outbound-only nodes do not take part. The check
+    /// does not detect a closed port if the name has the IP address from which this node sends, as behind a firewall.
     ///
     /// To find such a port, run `distribute doctor` on another host. A node with this issue can still join its cluster
     /// and become ready, because it dials its seeds itself. About a minute after it has joined, it logs the warning

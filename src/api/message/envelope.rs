@@ -56,8 +56,6 @@ impl Envelope {
     /// name. The shape takes about 15 bytes for each field and variant. For a type without a shape, this is
     /// [`new`](Self::new).
     ///
-    /// Version 0.1.0 of this library rejects such an envelope with [`CodecError::UnknownCodec`].
-    ///
     /// # Errors
     /// [`CodecError`] if the message cannot be encoded.
     pub fn with_shape<M: Message>(message: &M) -> Result<Self, CodecError> {

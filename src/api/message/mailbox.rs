@@ -198,8 +198,7 @@ impl<M: Message> Mailbox<M> {
     /// causes such a gap before its first broadcast, even if it has sent none earlier. One that has ended during an outage causes
     /// it before the first broadcast of a new sender, or 10 s after the first one of a sender that has returned.
     ///
-    /// Otherwise, broadcasts do not count until their sender has received the
-    /// join of the mailbox. Senders of version 0.1.3 count none for a dead node, and earlier ones report no gaps.
+    /// Otherwise, broadcasts do not count until their sender has received the join of the mailbox.
     #[doc(alias = "lagged")]
     pub fn take_missed(&mut self) -> u64 {
         self.reader.missed.take()
@@ -543,7 +542,6 @@ impl<M: Message> Address<M> {
     /// - The message cannot leave at once, and the other node has reported that the mailbox is full and that its reader
     ///   does not keep up.
     /// - Too many messages [wait on this node](Self#memory-of-waiting-messages).
-    /// - The message cannot leave at once, and the other node has a version before 0.1.2. A later attempt may succeed.
     ///
     /// Without a session, this function starts to connect and returns [`SendError::NotConnected`].
     ///

@@ -183,39 +183,29 @@ pub(crate) fn check_items(sent: &Schema, own: TypeInfo) -> Result<(), CodecError
     Reading::of(sent, own)?.plan.and_then(|plan| plan.faults(Scope::Certain).next()).map_or(Ok(()), Err)
 }
 
-/// Rules by which a caller reads the responses of this node.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Rules {
-    /// The caller runs version 0.1.1.
-    Original,
-    Guessing,
-    Strict,
-}
-
 /// Returns an error if a caller can read none of the responses of an own type, apart from `Err`.
 #[inline]
 pub(crate) fn check_response(
     expected: &ExpectedResponse<Schema>,
     own: TypeInfo,
-    rules: impl FnOnce() -> Rules,
+    is_strict: impl FnOnce() -> bool,
 ) -> Result<(), CodecError> {
     let is_known = expected.kind.shape.as_ref().is_some_and(|shape| shape.is_known_as(Role::Writer(own.address())));
-    if is_known { Ok(()) } else { compare_response(expected, own, rules()) }
+    if is_known { Ok(()) } else { compare_response(expected, own, is_strict()) }
 }
 
-fn compare_response(expected: &ExpectedResponse<Schema>, own: TypeInfo, rules: Rules) -> Result<(), CodecError> {
+fn compare_response(expected: &ExpectedResponse<Schema>, own: TypeInfo, is_strict: bool) -> Result<(), CodecError> {
     let checked = match (&expected.kind.shape, &own.shape) {
         (Some(declaration), Some(shape)) => {
             let compared = declaration.compared(Role::Writer(own.address()), || {
                 if expected.kind == own.schema {
                     return Ok(None);
                 }
-                let writer = Ok(shape.shape.with_strictness(rules == Rules::Strict));
+                let writer = Ok(shape.shape.with_strictness(is_strict));
                 let reader = Shape::decode(declaration.bytes());
                 let reader = reader.as_ref().map_err(Clone::clone);
                 let plan = compare((&own.schema, writer), (&expected.kind, reader), &Upgrades::new())?;
-                let scope = if rules == Rules::Original { Scope::CertainWithoutConversions } else { Scope::Certain };
-                plan.faults(scope).next().map_or(Ok(None), Err)
+                plan.faults(Scope::Certain).next().map_or(Ok(None), Err)
             });
             compared.as_ref().map(drop).map_err(Clone::clone)
         }

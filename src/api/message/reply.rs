@@ -245,7 +245,6 @@ impl RawReplyTo {
         if session.peer != self.node {
             return Err(SendError::other_generation(&self.node, &session.peer));
         }
-        session.check_codec(&content.kind.schema)?;
         SendError::check_size(content.body.len(), session.max_message)
     }
 

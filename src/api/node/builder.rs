@@ -297,9 +297,7 @@ impl NodeBuilder {
     /// zones, and zones do not affect names or the placement of entities.
     ///
     /// Names are compared exactly. They have 1 to 64 bytes, without white space, quotes and control characters.
-    /// Otherwise the start fails with
-    /// [`StartError::InvalidName`]. Nodes before version 0.1.2 have no zone, and list the zone of another node as a
-    /// group named `distribute.zone/NAME`.
+    /// Otherwise the start fails with [`StartError::InvalidName`].
     #[doc(alias = "locality")]
     pub fn zone(mut self, name: impl Into<String>) -> Self {
         let name = name.into();
@@ -675,7 +673,7 @@ impl NodeBuilder {
     /// setting, a rename needs `#[serde(alias)]`.
     ///
     /// The setting marks the shapes that this node sends and stores. Values without the mark are still guessed, such as state
-    /// that was saved earlier. Readers before version 0.1.2 ignore the mark.
+    /// that was saved earlier.
     /// [`Message`](crate::Message#guesses) lists all guesses.
     pub fn strict_names(mut self) -> Self {
         self.config.strict_names = true;

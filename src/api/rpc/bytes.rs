@@ -4,14 +4,12 @@
 //! `Sink`.
 
 use std::pin::Pin;
-use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::{fmt, io};
 
 use bytes::{Buf, Bytes};
 use futures_core::Stream;
 use tokio::io::{AsyncBufRead, AsyncRead, AsyncWrite, ReadBuf};
-use tokio::task::JoinHandle;
 use tokio::task::coop::poll_proceed;
 use tokio::time::{Sleep, sleep_until};
 
@@ -21,7 +19,6 @@ use crate::error::SendError;
 use crate::proto::streams::MAX_UNASKED;
 use crate::session::outbox::Body;
 use crate::session::schemas::TypeInfo;
-use crate::shared::Shared;
 
 impl ResponseStream<Bytes> {
     /// Returns a reader of the concatenated responses.
@@ -41,7 +38,7 @@ impl StreamSender<Bytes> {
     /// Returns a writer of responses. Shut it down before the handler returns, or the caller gets an error at the end.
     pub fn into_writer(self) -> ByteWriter {
         self.open_writer();
-        ByteWriter::new(self.shared().clone(), self.max_size(), None, Sender::Responses(self))
+        ByteWriter::new(self.max_size(), None, Sender::Responses(self))
     }
 }
 
@@ -50,7 +47,7 @@ impl RequestSender<Bytes> {
     pub fn into_writer(self) -> ByteWriter {
         let timer = Box::pin(self.raw.shared.in_runtime(|| sleep_until(self.raw.deadline)));
         let deadline = Some((timer, SendError::Timeout(self.raw.total_timeout)));
-        ByteWriter::new(self.raw.shared.clone(), self.raw.max_size(), deadline, Sender::Requests(self))
+        ByteWriter::new(self.raw.max_size(), deadline, Sender::Requests(self))
     }
 }
 
@@ -157,7 +154,7 @@ impl fmt::Debug for ByteReader {
 /// learn whether the handler fails later. A shutdown of the caller's node waits for that handler, for up to
 /// [`Config::shutdown_timeout`](crate::Config::shutdown_timeout).
 ///
-/// In all other cases, and with a caller before version 0.1.2, the responses end when the handler returns.
+/// In all other cases, the responses end when the handler returns.
 ///
 /// # Errors
 /// [`io::ErrorKind::BrokenPipe`] if the other side reads no more, or the call has ended. Then the response of the call
@@ -166,7 +163,6 @@ impl fmt::Debug for ByteReader {
 /// # Cancel safety
 /// A write that is dropped before it returns has sent none of its bytes. A dropped flush or shutdown can be repeated.
 pub struct ByteWriter {
-    shared: Arc<Shared>,
     state: State,
     kind: TypeInfo,
     max_item: usize,
@@ -181,21 +177,13 @@ enum Sender {
 
 enum State {
     Idle(Box<Sender>),
-    /// An item waits for buffer space. It has a task, because an unpolled wait would block other streams.
-    Sending(JoinHandle<Self>),
     Failed(Box<SendError>),
     Complete,
 }
 
 impl ByteWriter {
-    fn new(
-        shared: Arc<Shared>,
-        max_size: usize,
-        deadline: Option<(Pin<Box<Sleep>>, SendError)>,
-        sender: Sender,
-    ) -> Self {
+    fn new(max_size: usize, deadline: Option<(Pin<Box<Sleep>>, SendError)>, sender: Sender) -> Self {
         Self {
-            shared,
             state: State::Idle(Box::new(sender)),
             kind: type_info::<Bytes>(),
             max_item: max_size.clamp(1, MAX_UNASKED),
@@ -205,30 +193,20 @@ impl ByteWriter {
 
     fn poll_item(&mut self, context: &mut Context<'_>, bytes: &[u8]) -> Poll<Result<(), SendError>> {
         let State::Idle(sender) = &self.state else { return Poll::Ready(Err(SendError::StreamClosed)) };
+        let result = |is_sent| Poll::Ready(if is_sent { Ok(()) } else { Err(SendError::StreamClosed) });
         let writer = match &**sender {
-            Sender::Requests(sender) => Some(&*sender.raw.writer),
-            Sender::Responses(sender) => sender.writer(),
+            Sender::Requests(sender) => &*sender.raw.writer,
+            Sender::Responses(sender) => match sender.writer() {
+                Some(writer) => writer,
+                // The bytes are discarded, but the handler of a cast continues.
+                None => return result(!sender.is_over()),
+            },
         };
-        if let Some(writer) = writer {
-            if writer.poll_sendable(context.waker(), bytes.len()).is_pending() {
-                let Some((timer, error)) = &mut self.deadline else { return Poll::Pending };
-                return timer.as_mut().poll(context).map(|()| Err(error.clone()));
-            }
-            if let Some(is_sent) = writer.try_send(self.kind, Body::Borrowed(bytes)) {
-                return Poll::Ready(if is_sent { Ok(()) } else { Err(SendError::StreamClosed) });
-            }
+        if writer.poll_sendable(context.waker(), bytes.len()).is_pending() {
+            let Some((timer, error)) = &mut self.deadline else { return Poll::Pending };
+            return timer.as_mut().poll(context).map(|()| Err(error.clone()));
         }
-        let State::Idle(mut sender) = std::mem::replace(&mut self.state, State::Complete) else { unreachable!() };
-        let item = Bytes::copy_from_slice(bytes);
-        let sending = async move {
-            let sent = match &mut *sender {
-                Sender::Requests(sender) => sender.send(item).await,
-                Sender::Responses(sender) => sender.send(item).await,
-            };
-            sent.map_or_else(|error| State::Failed(error.into()), |()| State::Idle(sender))
-        };
-        self.state = State::Sending(self.shared.in_runtime(|| tokio::spawn(sending)));
-        Poll::Ready(Ok(()))
+        result(writer.try_send(self.kind, Body::Borrowed(bytes)))
     }
 }
 
@@ -246,11 +224,7 @@ impl AsyncWrite for ByteWriter {
         }))
     }
 
-    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if let State::Sending(sending) = &mut self.state {
-            self.state =
-                ready!(Pin::new(sending).poll(context)).unwrap_or_else(|_| State::Failed(SendError::Shutdown.into()));
-        }
+    fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
         Poll::Ready(if let State::Failed(error) = &self.state {
             Err(io_error(SendError::clone(error)))
         } else {
@@ -267,14 +241,6 @@ impl AsyncWrite for ByteWriter {
             }
         }
         Poll::Ready(Ok(()))
-    }
-}
-
-impl Drop for ByteWriter {
-    fn drop(&mut self) {
-        if let State::Sending(sending) = &self.state {
-            sending.abort();
-        }
     }
 }
 

@@ -59,7 +59,7 @@ use crate::proto::rendezvous::Key;
 ///
 /// A member also loses the keys of a method if calls with three different keys time out, panic or are rejected there, and none gets a
 /// response. An `Err` counts as a response. The keys return within about a minute after the member has recovered.
-/// The time for the choice grows with the size of the group. Only the caller needs version 0.1.5.
+/// The time for the choice grows with the size of the group.
 ///
 /// ## Zones
 /// A caller with a [zone](crate::node::NodeBuilder::zone) sends its calls, casts and streams to the members in that

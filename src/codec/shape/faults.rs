@@ -11,8 +11,6 @@ use crate::error::CodecError;
 pub(crate) enum Scope {
     /// Faults that refuse all values, or all values of a `Result` that are `Ok`.
     Certain,
-    /// The same for a reader of version 0.1.1, which lacks the conversions of serde_json.
-    CertainWithoutConversions,
     /// Also faults within options, lists and variants that both sides have.
     Shared,
     /// Also variants and integers that only the writer has.
@@ -67,10 +65,10 @@ impl Plan {
         Ways::new(self.ops.len(), |id| {
             let links = self.ops[id].links();
             let links = match &self.ops[id] {
-                Op::Enum { .. } if scope < Scope::Shared => {
+                Op::Enum { .. } if scope == Scope::Certain => {
                     if id == top && links.first().is_some_and(|it| it.name == "Ok") { &links[..1] } else { &[] }
                 }
-                Op::Option(_) | Op::List(_) if scope < Scope::Shared => &[],
+                Op::Option(_) | Op::List(_) if scope == Scope::Certain => &[],
                 Op::Some(op) | Op::Option(op) | Op::Upgrade { content: op, .. } | Op::Unwrap { content: op, .. } => {
                     return vec![(*op, NO_STEP)];
                 }

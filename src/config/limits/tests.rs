@@ -30,10 +30,9 @@ fn changed_limit_of_handlers_also_applies_to_streams() {
 }
 
 #[test]
-fn changed_settings_of_flows_also_apply_to_shared_credit() {
+fn changed_settings_of_flows_change_the_limits_of_peers() {
     let flows = |limit| around_default(|it| &mut it.flow_control.max_mailboxes_per_peer, limit);
-    assert_eq!(flows(|it| it.shared.flows), [[8191, 1 << 20, 8193]; 2]);
-    assert_eq!(flows(|it| it.per_flow.flows), [[8191, 8192, 8193]; 2]);
+    assert_eq!(flows(|it| it.flows), [[8191, 1 << 20, 8193]; 2]);
     let messages = around_default(|it| &mut it.flow_control.initial_window, |it| it.mailbox_messages);
     assert_eq!(messages, [[0, 1024, 1024]; 2]);
     let bursts = around_default(|it| &mut it.flow_control.send_buffer_size, |it| it.holds_bursts.into());
@@ -49,11 +48,10 @@ fn memory_budget_scales_only_unchanged_budgets() {
     let sent = around_default(|it| &mut it.flow_control.large_message_budget, |it| it.pool(Pool::SentData));
     assert_eq!(sent, mib(256, 8));
     let windows = |limit| around_default(|it| &mut it.flow_control.window_budget_per_peer, limit);
-    assert_eq!(windows(|it| it.per_flow.window_budget), mib(64, 4));
-    assert_eq!(windows(|it| it.shared.window_budget), mib(64, 64));
+    assert_eq!(windows(|it| it.window_budget_per_peer), mib(64, 64));
     let large = |limit| around_default(|it| &mut it.flow_control.large_message_budget_per_peer, limit);
-    assert_eq!(large(|it| it.per_flow.large_message_budget), mib(32, 2));
-    assert_eq!(large(|it| it.shared.large_message_budget), mib(32, 32));
+    assert_eq!(large(|it| it.frames_per_peer), mib(32, 2));
+    assert_eq!(large(|it| it.reserve_per_peer), mib(32, 32));
 
     let send_windows = [None, Some(SUM)].map(|memory_budget| {
         [-1, 0, 1].map(|change| {
@@ -71,6 +69,14 @@ fn defaults_in_a_released_file_count_as_unchanged() {
     let expected = Config { memory_budget: Some(256 * MIB), ..Config::default() };
     assert_eq!(Limits::resolve(&config), Limits::resolve(&expected));
     assert_eq!(config.lowered_limits(), []);
+}
+
+/// `Node::config` of version 0.1.6 returns the share of this budget, which has no effect on the limit.
+#[test]
+fn stored_share_of_the_window_budget_counts_as_unchanged() {
+    let mut config = Config { memory_budget: Some(SUM), max_message_size: MIB, ..Config::default() };
+    config.flow_control.window_budget_per_peer = 4 * MIB;
+    assert_eq!(Limits::resolve(&config).window_budget_per_peer, 64 * MIB);
 }
 
 #[test]

@@ -93,7 +93,6 @@ fn local(own: &str) -> LocalHello {
         addresses: vec![([127, 0, 0, 1], 4370).into()],
         flags: NodeFlags::default(),
         initial_window: 100,
-        max_flows: 7,
         mailbox_limits: Default::default(),
         frame_budget: 1 << 20,
         purpose: Purpose::Session,

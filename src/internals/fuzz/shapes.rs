@@ -5,7 +5,7 @@ use std::any::TypeId;
 use bytes::Bytes;
 
 use crate::api::message::coder::Coder;
-use crate::api::message::reading::{self, Rules, check_response};
+use crate::api::message::reading::{self, check_response};
 use crate::api::message::shapes::Shapes;
 use crate::api::message::types::{Message, body};
 use crate::codec::shape::text::lines;
@@ -50,9 +50,7 @@ impl<M: Message> Reader<M> {
                 Ok(_) => {}
             }
         }
-        if let Err(error) =
-            check_response(&ExpectedResponse { kind: schema, is_balanced: true }, own, || Rules::Guessing)
-        {
+        if let Err(error) = check_response(&ExpectedResponse { kind: schema, is_balanced: true }, own, || false) {
             check_error(&error);
         }
         let (Ok(shape), Some(reader)) = (Shape::decode(shape), &own.shape) else { return };

@@ -3,15 +3,15 @@
 mod balance;
 mod broadcasts;
 mod convoys;
+mod credit;
 mod flow;
 mod requests;
-mod shared;
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 
+use self::balance::Balance;
 use self::convoys::Convoys;
-pub(super) use self::flow::Credit;
 use self::flow::{Commons, Obstacle, SendFlow, Waiting};
 pub(crate) use self::requests::{AcceptedSend, Backlog, BlockedSendId, Output, SendRequest, SendResult, SharedBody};
 use super::buffer::{Buffer, SendBuffer, SizeClass, Usage};
@@ -19,6 +19,7 @@ use super::{BroadcastCounts, RecentSet};
 use crate::id::BySerial;
 use crate::util::trees::IntoTree;
 use crate::wire::MAX_SHORT_BODY;
+use crate::wire::credit::MailboxLimits;
 
 /// Number of closed mailboxes of the peer that are remembered, so that a send to them fails at once. A message to a
 /// forgotten one is sent, and the peer responds with `MAILBOX_CLOSED` again.
@@ -30,11 +31,9 @@ const EXPRESS_DIVISOR: u64 = 64;
 /// Sending side of all flows of a session. [`settle`](Self::settle) must follow each series of changes.
 #[derive(Debug)]
 pub(crate) struct FlowSender<T> {
-    pub(super) initial_window: u64,
-    max_flows: usize,
-    pub(super) flows: BySerial<SendFlow<T>>,
+    flows: BySerial<SendFlow<T>>,
     closed: RecentSet,
-    pub(super) commons: Commons,
+    commons: Commons,
     convoys: Convoys,
     /// Earlier broadcasts to the mailboxes without a flow.
     missed: BroadcastCounts,
@@ -49,18 +48,15 @@ fn small_buffer([small, _, express]: &[SendBuffer; 3], usage: Usage, body: usize
 }
 
 impl<T> FlowSender<T> {
-    /// Creates the sending side for a peer that accepts flows to `max_flows` mailboxes, each with an initial window of
-    /// `initial_window` bytes. The buffers between acceptance and the socket hold up to `max_small` and `max_large`
-    /// bytes, and may exceed that by one message.
-    pub(crate) fn new(initial_window: u64, max_flows: usize, max_small: u64, max_large: u64) -> Self {
+    /// Creates the sending side for a peer that has announced this initial window and this capacity. The buffers between
+    /// acceptance and the socket hold up to `max_small` and `max_large` bytes, and may exceed that by one message.
+    pub(crate) fn new(initial_window: u64, capacity: MailboxLimits, max_small: u64, max_large: u64) -> Self {
         Self {
-            initial_window,
-            max_flows,
             flows: BySerial::default(),
             closed: RecentSet::new(MAX_CLOSED_MAILBOXES),
             commons: Commons {
                 buffers: [max_small, max_large, 0].map(SendBuffer::new),
-                credit: Credit::PerFlow(Box::default()),
+                balance: Balance::new(capacity, initial_window),
                 is_connected: false,
                 unconnected: BTreeSet::new(),
                 late: Vec::new(),
@@ -105,15 +101,16 @@ impl<T> FlowSender<T> {
         outputs: &mut Vec<Output<T>>,
     ) -> SendResult {
         let SendRequest { mailbox, wait, .. } = request;
-        let flows = self.flows.len();
+        let Balance { capacity, initial_window, .. } = self.commons.balance;
+        let is_full = self.flows.len() >= capacity.flows as usize;
         let flow = match self.flows.entry(mailbox) {
             Entry::Occupied(flow) => flow.into_mut(),
             Entry::Vacant(_) if self.closed.contains(mailbox) => return SendResult::Closed,
-            Entry::Vacant(_) if flows >= self.max_flows => {
+            Entry::Vacant(_) if is_full => {
                 self.missed.add(mailbox, request.shared.is_some().into());
                 return SendResult::TooManyFlows;
             }
-            Entry::Vacant(entry) => entry.insert(SendFlow::new(self.initial_window, self.missed.take(mailbox))),
+            Entry::Vacant(entry) => entry.insert(SendFlow::new(initial_window, self.missed.take(mailbox))),
         };
         let position = flow.address(&request);
         let is_first = flow.waiting.is_empty();
@@ -122,10 +119,9 @@ impl<T> FlowSender<T> {
             return SendResult::Accepted(flow.accept(&mut self.commons, &request, position));
         }
         if !wait {
-            // Credit is requested even if the caller does not wait. Otherwise a message larger than the initial window
-            // could never be sent.
+            // Without a report, the next attempt would fail in the same way.
             if obstacle == Some(Obstacle::Window) {
-                flow.request_window(&mut self.commons, &request, outputs);
+                flow.request_window(&request, outputs);
             }
             self.remove_if_unused(mailbox);
             return SendResult::Full;
@@ -156,7 +152,7 @@ impl<T> FlowSender<T> {
 
     /// Returns whether a blocked message waits for a connection, or credit that arrived during the close of the last one.
     pub(crate) fn needs_connection(&self) -> bool {
-        let has_surplus = self.commons.credit.balance().is_some_and(|balance| balance.surplus() > 0);
+        let has_surplus = self.commons.balance.surplus() > 0;
         !self.commons.is_connected && (has_surplus || !self.commons.unconnected.is_empty())
     }
 
@@ -179,7 +175,7 @@ impl<T> FlowSender<T> {
 
     /// Returns the messages behind which a new one would wait, or `None` if its mailbox is full.
     pub(crate) fn backlog(&self, request: &SendRequest) -> Option<Backlog> {
-        let capacity = self.commons.credit.balance().map(|balance| balance.capacity).unwrap_or_default();
+        let capacity = self.commons.balance.capacity;
         match self.flows.get(&request.mailbox) {
             Some(flow) if flow.is_full(&self.commons, &flow.first_request().unwrap_or(*request)) => None,
             Some(flow) => Some(flow.backlog(capacity)),
@@ -213,13 +209,8 @@ impl<T> FlowSender<T> {
     /// Lets a flow exceed the capacity of its mailbox up to a limit, while the peer has memory.
     pub(crate) fn overfill(&mut self, mailbox: u64, limit: u64, outputs: &mut Vec<Output<T>>) {
         let Some(flow) = self.flows.get_mut(&mailbox) else { return };
-        match self.commons.credit {
-            Credit::Shared(_) => {
-                flow.limit = flow.limit.max(limit);
-                self.send_waiting(mailbox, outputs);
-            }
-            Credit::PerFlow(_) => outputs.push(Output::RequestOverfill { mailbox, limit }),
-        }
+        flow.limit = flow.limit.max(limit);
+        self.send_waiting(mailbox, outputs);
     }
 
     /// Returns the size of the accepted messages that are not written to the socket yet, in bytes: small messages, then
@@ -250,7 +241,6 @@ impl<T> FlowSender<T> {
             && flow.get().is_unused()
         {
             self.missed.add(mailbox, flow.remove().addressed);
-            self.commons.credit.remove(mailbox);
         }
     }
 
@@ -262,7 +252,6 @@ impl<T> FlowSender<T> {
     /// Handles the peer's report that a mailbox is closed or never existed.
     pub(crate) fn on_mailbox_closed(&mut self, mailbox: u64, outputs: &mut Vec<Output<T>>) {
         self.closed.insert(mailbox);
-        self.commons.credit.remove(mailbox);
         if let Some(mut flow) = self.flows.remove(&mailbox) {
             flow.stop_waiting(mailbox, &mut self.commons);
             for (ticket, _) in flow.waiting.iter() {
@@ -302,12 +291,11 @@ impl<T> FlowSender<T> {
         items
     }
 
-    pub(super) fn send_waiting(&mut self, mailbox: u64, outputs: &mut Vec<Output<T>>) {
+    fn send_waiting(&mut self, mailbox: u64, outputs: &mut Vec<Output<T>>) {
         self.accept_waiting(mailbox, false, outputs);
-        self.check_idle_credit(mailbox, outputs);
     }
 
-    /// Accepts the blocked messages of a flow up to the first obstacle. A broadcast takes shared credit only when the flow
+    /// Accepts the blocked messages of a flow up to the first obstacle. A broadcast takes credit only when the flow
     /// `has_turn`, so that its recipients pay for one body.
     fn accept_waiting(&mut self, mailbox: u64, mut has_turn: bool, outputs: &mut Vec<Output<T>>) {
         let Some(flow) = self.flows.get_mut(&mailbox) else { return };
@@ -316,8 +304,8 @@ impl<T> FlowSender<T> {
             if self.convoys.contains(ticket) && !flow.lacks_space(&self.commons, &request) {
                 return self.convoys.arrive(ticket, mailbox);
             }
-            let lacks_turn = request.shared.is_some() && self.commons.credit.balance().is_some() && !has_turn;
-            let turn = lacks_turn.then_some(Obstacle::SharedCredit);
+            let lacks_turn = request.shared.is_some() && !has_turn;
+            let turn = lacks_turn.then_some(Obstacle::Credit);
             if let Some(obstacle) = flow.obstacle(&self.commons, &request).or(turn) {
                 return flow.start_waiting(&mut self.commons, obstacle, outputs);
             }

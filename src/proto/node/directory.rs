@@ -50,7 +50,6 @@ pub(crate) enum Input {
         source: Source,
         /// Whether the peer is a client, which decides on no names.
         is_client: bool,
-        accepts_announcements: bool,
     },
     /// The session is connected.
     Connected {
@@ -333,15 +332,11 @@ impl Directory {
 
     pub(crate) fn handle(&mut self, input: Input, now: Instant) {
         match input {
-            Input::SessionUp { peer, source, is_client, accepts_announcements } => {
-                if !accepts_announcements {
-                    self.roles.on_legacy_session(peer.clone());
-                }
+            Input::SessionUp { peer, source, is_client } => {
                 if is_client {
                     self.clients.insert(peer.clone());
                 }
-                self.replication
-                    .handle(replication::Input::SessionUp { peer: peer.clone(), source, accepts_announcements }, now);
+                self.replication.handle(replication::Input::SessionUp { peer: peer.clone(), source }, now);
                 self.registry.handle(registry::Input::SessionUp { peer: peer.clone() }, now);
                 self.bootstrap.handle(bootstrap::Input::Up { peer: peer.clone() }, now);
                 self.monitors.handle(monitor::Input::SessionUp { peer }, now);
@@ -361,7 +356,6 @@ impl Directory {
                 // The previous generation has ended, even if membership does not report it again.
                 let old = self.dead.remove(node.name()).filter(|old| *old != node);
                 if let Some(old) = old {
-                    self.roles.on_generation_ended(&old);
                     self.replication.handle(replication::Input::GenerationEnded { node: old }, now);
                 }
                 self.live.insert(node.clone());
@@ -463,9 +457,6 @@ impl Directory {
     }
 
     fn on_replication_frame(&mut self, from: NodeId, frame: ReplicationFrame, now: Instant) {
-        if matches!(frame, ReplicationFrame::Entries(_)) {
-            self.roles.on_entries(&from);
-        }
         let may_start_log = self.is_withdrawn() && self.replication.shares_scope(&from, "").is_none();
         self.replication.handle(replication::Input::Frame { from: from.clone(), frame }, now);
         if may_start_log && self.replication.shares_scope(&from, "") == Some(true) {
@@ -537,7 +528,6 @@ impl Directory {
         self.replication.handle(input, now);
         self.registry.handle(registry::Input::Gone { node: node.clone(), is_final }, now);
         if is_final {
-            self.roles.on_generation_ended(&node);
             self.outbound_only.remove(&node);
             self.fallback_arbiters.values_mut().for_each(|fallback| _ = fallback.nodes.remove(&node));
         }

@@ -8,8 +8,8 @@ use super::*;
 use crate::proto::bootstrap::BootstrapPlan;
 use crate::proto::membership::{Lifeguard, MemberState};
 use crate::proto::{registry, replication};
+use crate::wire::Purpose;
 use crate::wire::membership::{MemberInfo, SwimFrame};
-use crate::wire::{Capabilities, Purpose};
 
 const PATH: PathInfo = PathInfo { rtt: Duration::from_millis(1), queueing: Duration::ZERO, max_datagram: 1162 };
 
@@ -394,10 +394,7 @@ impl Side {
             flags: self.peer_flags,
             max_message: 1,
             initial_window: 1,
-            max_flows: 1,
             mailbox_limits: Default::default(),
-            capabilities: Capabilities::OWN,
-            accepts_named: true,
             frame_budget: 1 << 20,
             observed_address: None,
             purpose: Purpose::Session,

@@ -392,10 +392,6 @@ impl Registry {
         self.forget_votes(&scope, &name, |vote| vote.claim_id == claim_id);
     }
 
-    pub(crate) fn has_claims(&self) -> bool {
-        !self.claims.is_empty()
-    }
-
     pub(super) fn claims_name(&self, scope: &Text, name: &Text, serial: u64) -> bool {
         let mut requests = self.claims.values().map(|claim| &claim.request);
         requests.any(|request| request.scope == *scope && request.name == *name && request.serial == serial)

@@ -32,7 +32,6 @@ pub(super) const PATIENT_RETRIES: u32 = 5;
 #[derive(Debug, Default)]
 pub(super) struct PeerProgress {
     pub(super) source: Option<Source>,
-    pub(super) accepts_announcements: bool,
     pub(super) is_connected: bool,
     /// Whether this node has yet to send its `Status`, which must precede its entries.
     pub(super) is_postponed: bool,
@@ -136,8 +135,8 @@ pub(super) struct Sources<'a> {
 }
 
 impl PeerProgress {
-    pub(super) fn new(source: Source, accepts_announcements: bool) -> Self {
-        Self { source: Some(source), accepts_announcements, ..Self::default() }
+    pub(super) fn new(source: Source) -> Self {
+        Self { source: Some(source), ..Self::default() }
     }
 
     pub(super) fn offer_count(&self) -> usize {

@@ -99,7 +99,7 @@ impl Replication {
                 if scope.is_empty() { self.spread.neighbours.iter().collect() } else { self.peers.keys().collect() };
             let accepts = |id: &&NodeId| {
                 let peer = self.peers.get(*id);
-                peer.is_some_and(|peer| peer.accepts_announcements && peer.is_open() && peer.shares_scope(&scope))
+                peer.is_some_and(|peer| peer.is_open() && peer.shares_scope(&scope))
             };
             for peer in peers.into_iter().filter(accepts).cloned().collect::<Vec<_>>() {
                 let news = logs.iter().filter(|(log, source)| *source != peer && log.owner != peer);

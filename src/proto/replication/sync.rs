@@ -66,10 +66,8 @@ impl Replication {
         for scope in self.scopes.clone() {
             let direct = self.peers.iter().filter(|(_, peer)| peer.is_direct() && peer.shares_scope(&scope));
             let direct: Vec<_> = direct.map(|(id, _)| id.clone()).collect();
-            // A peer that accepts no announcements sends none either.
-            if let Some(at) = (!direct.is_empty()).then(|| self.rng.usize(..direct.len()))
-                && (is_due || !self.peers[&direct[at]].accepts_announcements)
-            {
+            if is_due && !direct.is_empty() {
+                let at = self.rng.usize(..direct.len());
                 self.counters.syncs += 1;
                 let frame = Frame::Digest { digest: self.digest(&scope), scope: scope.clone() };
                 self.send(&direct[at], frame);
@@ -127,11 +125,10 @@ impl Replication {
         if !peer.count_request() {
             return self.report_violation(from, ProtocolViolation::TooManyRequests);
         }
-        let has_buckets = peer.accepts_announcements && self.spread.is_active();
         if self.is_copying || self.digest(scope) == digest {
             return;
         }
-        if has_buckets {
+        if self.spread.is_active() {
             self.send_buckets(from, scope, true);
         } else {
             self.request_vector(from, scope);

@@ -40,7 +40,7 @@ fn node_id(name: &str, generation: u64) -> NodeId {
 /// Starts a session with the peer. Nodes share a host if their names begin with the same letter.
 fn up(peer: &NodeId) -> Input {
     let host = peer.name().as_str().as_bytes()[0];
-    Input::SessionUp { peer: peer.clone(), source: IpAddr::from([10, 0, 0, host]).into(), accepts_announcements: true }
+    Input::SessionUp { peer: peer.clone(), source: IpAddr::from([10, 0, 0, host]).into() }
 }
 
 fn text(text: &str) -> Text {

@@ -7,7 +7,7 @@ use std::assert_matches;
 use std::net::IpAddr;
 
 use super::*;
-use crate::wire::{Capabilities, NodeFlags, Purpose};
+use crate::wire::{NodeFlags, Purpose};
 
 const LIMITS: Limits = Limits {
     min_backoff: Duration::from_millis(100),
@@ -1064,10 +1064,7 @@ fn peer(id: &NodeId, key: u8, counters: SessionCounters) -> Box<VerifiedPeer> {
         flags: NodeFlags::default(),
         max_message: 1,
         initial_window: 1,
-        max_flows: 1,
         mailbox_limits: Default::default(),
-        capabilities: Capabilities::OWN,
-        accepts_named: true,
         frame_budget: 1 << 20,
         observed_address: None,
         purpose: Purpose::Session,

@@ -11,7 +11,7 @@ use super::{Calls, Delivery, EncodedValue, Written};
 use crate::session::handlers::{CallState, HandlerLimits};
 use crate::session::schemas::{TypeInfo, Usage};
 use crate::util::sync::lock;
-use crate::wire::{CallHeader, CallStatus, Capability, Cause, CloseCode, Explanation};
+use crate::wire::{CallHeader, CallStatus, CloseCode, Explanation};
 
 /// Maximum number of rejections that a peer may leave unread.
 const MAX_UNREAD_REJECTIONS: usize = 64 * 1024;
@@ -63,16 +63,10 @@ impl Calls<'_> {
     }
 
     /// Ends a call without a response, or after `items` streamed responses, unless it was cancelled. The status is
-    /// sent if there is no explanation, or if the peer does not accept it.
+    /// sent if there is no explanation, or no buffer space for it.
     pub(crate) fn end(self, served: ServedId, status: CallStatus, items: u64, explanation: Option<Explanation>) {
         let id = served.id;
-        let explain = |explanation: Explanation| {
-            let is_accepted = match explanation.cause {
-                Cause::Incompatible | Cause::Unencodable => self.session.capabilities.has(Capability::Shapes),
-                Cause::Interrupted => self.session.capabilities.has(Capability::Streams),
-            };
-            is_accepted && self.push_report(id, &CallHeader::Explained { id, items, explanation })
-        };
+        let explain = |explanation| self.push_report(id, &CallHeader::Explained { id, items, explanation });
         if self.finish(served) && !explanation.is_some_and(explain) {
             self.push_header(id, &CallHeader::End { id, status, items });
         }

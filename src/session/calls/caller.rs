@@ -17,7 +17,7 @@ use crate::session::handlers::Class;
 use crate::session::lane::Lane;
 use crate::session::schemas::Usage;
 use crate::util::sync::lock;
-use crate::wire::{CallHeader, Capability, CloseCode, RequestOptions, ResponseMode};
+use crate::wire::{CallHeader, CloseCode, RequestOptions, ResponseMode};
 
 /// Future of a response. Dropping it cancels the call.
 #[derive(Debug)]
@@ -76,9 +76,6 @@ impl Calls<'_> {
         request: OutgoingRequest<'_>,
         items: &CallerItems,
     ) -> Result<(u64, Written), RequestError> {
-        if items.kind.streams_requests() && !self.session.capabilities.has(Capability::Streams) {
-            return Err(RequestError::Unsupported);
-        }
         if items.kind.streams_responses() && !items.responses.try_reserve(&self.session.readers, items.account) {
             return Err(RequestError::Overloaded);
         }

@@ -36,8 +36,6 @@ impl CompletedCall {
 pub(crate) enum RequestError {
     Overloaded,
     SessionEnded,
-    /// The peer accepts no streamed requests.
-    Unsupported,
 }
 
 #[derive(Debug)]

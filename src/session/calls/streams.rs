@@ -19,7 +19,7 @@ use crate::session::lane::Direction;
 use crate::session::outbox::Body;
 use crate::session::schemas::{TypeInfo, Usage};
 use crate::util::clock::now;
-use crate::wire::{CallHeader, CallSchemaRef, CallStatus, Capability};
+use crate::wire::{CallHeader, CallSchemaRef, CallStatus};
 
 /// Initial window of the streamed requests of a peer, in bytes. It is small, because the peer decides how many streams
 /// there are.
@@ -60,9 +60,7 @@ impl CallerItems {
     /// Creates the items of a call whose responses have this initial window. `session` is absent for a call to this
     /// node.
     pub(crate) fn new(kind: CallKind, account: Account, window: u64, session: Option<&Session>) -> Self {
-        let growth = session
-            .filter(|session| session.capabilities.has(Capability::Streams))
-            .map(|session| growth(session, window, window));
+        let growth = session.map(|session| growth(session, window, window));
         let requests = kind.streams_requests().then(|| match session {
             Some(_) => ItemSender::new(0).strict(),
             None => ItemSender::new(0),
@@ -144,17 +142,13 @@ impl ItemWriter {
         Self { items, reader, schema: OnceLock::new() }
     }
 
-    /// Sends an item. Waits for credit and buffer space. Returns false if the stream has ended.
+    /// Sends an item. Waits for credit. Returns false if the stream has ended.
     ///
     /// # Cancel safety
     /// If the future is dropped, nothing is sent.
     pub(crate) async fn send(&self, value: EncodedValue) -> bool {
         poll_fn(|context| self.poll_sendable(context.waker(), value.body.len())).await;
-        match (self.try_send(value.kind, Body::Shared(&value.body)), &self.reader) {
-            (Some(is_sent), _) => is_sent,
-            (None, Far::Peer { session, id, .. }) => session.calls().push_shared_item(*id, &self.items, value).await,
-            (None, Far::Local(_)) => unreachable!("local items need no buffer space"),
-        }
+        self.try_send(value.kind, Body::Shared(&value.body))
     }
 
     /// Returns `Ready` if there is credit for an item with a body of this size, and after the end.
@@ -166,18 +160,15 @@ impl ItemWriter {
         })
     }
 
-    /// Sends an item after [`poll_sendable`](Self::poll_sendable). Returns false if the stream has ended, and `None` if
-    /// the peer accepts no stream for the items. Borrowed bodies are parts of a stream of bytes, and may be joined.
-    pub(crate) fn try_send(&self, kind: TypeInfo, body: Body<'_>) -> Option<bool> {
+    /// Sends an item after [`poll_sendable`](Self::poll_sendable). Returns false if the stream has ended.
+    /// Borrowed bodies are parts of a stream of bytes, and may be joined.
+    pub(crate) fn try_send(&self, kind: TypeInfo, body: Body<'_>) -> bool {
         let len = body.len();
         let (session, id, direction) = match &self.reader {
-            Far::Peer { session, id, direction } if session.capabilities.has(Capability::Streams) => {
-                (session, *id, *direction)
-            }
-            Far::Peer { .. } => return None,
+            Far::Peer { session, id, direction } => (session, *id, *direction),
             Far::Local(reader) => {
                 let item = (Arc::new(kind.call_schema(Usage::Response)), body.into_owned());
-                return Some(self.items.number(len).is_some_and(|number| reader.arrived(number, item).is_ok()));
+                return self.items.number(len).is_some_and(|number| reader.arrived(number, item).is_ok());
             }
         };
         let calls = session.calls();
@@ -185,7 +176,7 @@ impl ItemWriter {
             && self.items.extend(bytes, session.max_message)
         {
             calls.count_sent(direction, 0, len);
-            return Some(true);
+            return true;
         }
         let (call_schema, declaration) = self.schema.get_or_init(|| calls.declare(kind.in_format(Format::Compact)));
         let call_schema = match kind.schema.format() {
@@ -197,14 +188,14 @@ impl ItemWriter {
             (Direction::Request, call_schema) => CallHeader::RequestItem { id, number, call_schema },
             (Direction::Response, call_schema) => CallHeader::StreamItem { id, number, call_schema },
         }) {
-            Pushed::Ended => return Some(false),
+            Pushed::Ended => return false,
             Pushed::NeedsWriter => {
                 calls.push_stream(NewStream { declaration: declaration.clone(), items: self.items.clone() })
             }
             Pushed::Queued => {}
         }
         calls.count_sent(direction, 1, len);
-        Some(true)
+        true
     }
 
     /// Waits for the first credit, or until the end. Returns whether there was credit.

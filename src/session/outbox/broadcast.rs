@@ -25,15 +25,6 @@ const MAX_BROADCAST_HEADER: usize = 128;
 /// Size of a body from which its blocked recipients wait for each other, in bytes.
 const MIN_CONVOY_BODY: usize = 16 * 1024;
 
-/// The broadcast frames that a peer accepts.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Framing {
-    /// The peer reports the number of received messages. It also accepts batches and gaps.
-    Counted,
-    /// A peer before version 0.1.3 acknowledges each frame.
-    Acknowledged,
-}
-
 /// The events for which the sender of a broadcast waits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Mode {
@@ -96,12 +87,11 @@ struct Released {
     to: Vec<(u64, u64)>,
 }
 
-/// A frame that the peer must acknowledge.
+/// The frame of a confirmed broadcast, which the peer must acknowledge.
 #[derive(Debug)]
-enum PendingAck {
-    Awaited(Arc<Fates>, Vec<u64>),
-    /// Only the statistics need the ack for this number of recipients.
-    Counted(u64),
+struct PendingAck {
+    fates: Arc<Fates>,
+    mailboxes: Vec<u64>,
 }
 
 /// State of the broadcasts of a session.
@@ -144,9 +134,7 @@ impl Broadcasts {
         let mut acks: Vec<_> = self.acks.into_iter().collect();
         acks.sort_unstable_by_key(|(id, _)| *id);
         for (_, ack) in acks {
-            if let PendingAck::Awaited(fates, mailboxes) = ack {
-                fates.set(&mailboxes, Fate::Unknown);
-            }
+            ack.fates.set(&ack.mailboxes, Fate::Unknown);
         }
     }
 }
@@ -225,8 +213,7 @@ impl Outbox {
         let mut blocked = None;
         for request in requests {
             let mailbox = request.mailbox;
-            if mode.patience().is_some_and(|patience| self.flows.is_skipped(request, patience, &mut self.flow_outputs))
-            {
+            if mode.patience().is_some_and(|patience| self.flows.is_skipped(mailbox, patience)) {
                 self.miss(&[mailbox], Fate::Full, fates);
                 continue;
             }
@@ -279,8 +266,7 @@ impl Outbox {
     /// there is still space for a few.
     fn max_recipients(&self, body: usize) -> usize {
         let spare = (self.max_message + MAX_OVERHEAD).saturating_sub(body + MAX_BROADCAST_HEADER);
-        let gap = if self.framing == Framing::Counted { MAX_GAP_SIZE } else { 0 };
-        (spare / (MAX_RECIPIENT_SIZE + gap)).clamp(1, MAX_BROADCAST_RECIPIENTS)
+        (spare / (MAX_RECIPIENT_SIZE + MAX_GAP_SIZE)).clamp(1, MAX_BROADCAST_RECIPIENTS)
     }
 
     /// Queues the frames for mailboxes with the numbers of their messages.
@@ -304,25 +290,14 @@ impl Outbox {
         let broadcasts = self.broadcasts.get_or_insert_default();
         broadcasts.sent += to.len() as u64;
         let mailboxes = || to.iter().map(|(mailbox, _)| *mailbox).collect::<Vec<_>>();
-        let ack = if mode == Mode::Confirmed {
-            let fates = fates.get_or_insert_default();
-            let mailboxes = mailboxes();
-            fates.set(&mailboxes, Fate::Sent);
-            PendingAck::Awaited(fates.clone(), mailboxes)
-        } else {
+        if mode != Mode::Confirmed {
             if let Some(fates) = fates {
                 fates.set(&mailboxes(), Fate::Done);
             }
-            if self.framing == Framing::Counted {
-                return BroadcastHeader::NO_ACK;
-            }
-            // Older peers acknowledge each frame. Half of the table stays for broadcasts with a report.
-            if broadcasts.acks.len() >= MAX_PENDING_BROADCASTS / 2 {
-                broadcasts.received += to.len() as u64;
-                return BroadcastHeader::NO_ACK;
-            }
-            PendingAck::Counted(to.len() as u64)
-        };
+            return BroadcastHeader::NO_ACK;
+        }
+        let ack = PendingAck { fates: fates.get_or_insert_default().clone(), mailboxes: mailboxes() };
+        ack.fates.set(&ack.mailboxes, Fate::Sent);
         broadcasts.last_id += 1;
         broadcasts.acks.insert(broadcasts.last_id, ack);
         broadcasts.last_id
@@ -346,7 +321,7 @@ impl Outbox {
         let is_plain = id == BroadcastHeader::NO_ACK && trace.is_none() && gaps.is_empty();
         let fits_batch =
             body.len() < MAX_BATCH_SIZE / 2 && MAX_BATCH_SIZE + to.len() * MAX_RECIPIENT_SIZE <= self.max_message;
-        let is_batched = is_plain && fits_batch && self.framing == Framing::Counted;
+        let is_batched = is_plain && fits_batch;
         let lane = self.lane_for(stream, buffer, cost);
         if is_batched {
             lane.messages.put_broadcast(&mut lane.bytes, schema, to, body);
@@ -359,22 +334,13 @@ impl Outbox {
 
     /// Handles the peer's ack for a broadcast frame. `closed` lists the mailboxes that do not exist.
     pub(crate) fn on_broadcast_ack(&mut self, id: u64, mut closed: Vec<u64>) -> Result<(), CloseCode> {
-        match self.broadcasts().acks.remove(&id) {
-            Some(PendingAck::Awaited(fates, mailboxes)) => {
-                if self.framing == Framing::Acknowledged {
-                    self.broadcasts().received += mailboxes.len() as u64;
-                }
-                // The peer may have sent the list in another order.
-                closed.sort_unstable();
-                let (closed, open): (Vec<_>, Vec<_>) =
-                    mailboxes.into_iter().partition(|it| closed.binary_search(it).is_ok());
-                fates.set(&closed, Fate::MailboxClosed);
-                fates.set(&open, Fate::Done);
-            }
-            Some(PendingAck::Counted(recipients)) => self.broadcasts().received += recipients,
-            None if id == BroadcastHeader::NO_ACK && self.broadcasts().last_id > 0 => {}
-            None => return Err(CloseCode::PROTOCOL_VIOLATION),
-        }
+        let PendingAck { fates, mailboxes } =
+            self.broadcasts().acks.remove(&id).ok_or(CloseCode::PROTOCOL_VIOLATION)?;
+        // The peer may have sent the list in another order.
+        closed.sort_unstable();
+        let (closed, open): (Vec<_>, Vec<_>) = mailboxes.into_iter().partition(|it| closed.binary_search(it).is_ok());
+        fates.set(&closed, Fate::MailboxClosed);
+        fates.set(&open, Fate::Done);
         Ok(())
     }
 

@@ -5,7 +5,7 @@
 use std::time::Instant;
 
 use super::{BlockedMessage, Body, Content, Outbox, QueuedMessage};
-use crate::proto::flow::{AcceptedSend, CreditLimit, CreditScarcity, Output};
+use crate::proto::flow::{AcceptedSend, Output};
 use crate::session::blocked::SendRejection;
 use crate::session::fates::Fate;
 use crate::wire::credit::{CreditGrant, ReadReport};
@@ -27,14 +27,10 @@ impl Outbox {
         for output in std::mem::take(&mut self.flow_outputs) {
             match output {
                 Output::Write(accepted) => self.write(accepted),
-                Output::ReturnCredit { mailbox, seq, limit } => {
-                    self.control().returned.insert(mailbox, ControlFrame::CreditReturned { mailbox, seq, limit });
+                Output::RequestReport { mailbox, sent, limit } => {
+                    self.control().blocked.insert(mailbox, ControlFrame::Blocked { mailbox, seq: 0, sent, limit });
                 }
-                Output::RequestCredit { mailbox, seq, sent, limit } => {
-                    self.control().blocked.insert(mailbox, ControlFrame::Blocked { mailbox, seq, sent, limit });
-                }
-                Output::DemandSharedCredit(demand) => self.control().demands[demand.tier as usize] = Some(demand),
-                Output::RequestOverfill { mailbox, limit } => self.request_overfill(mailbox, limit),
+                Output::DemandCredit(demand) => self.control().demands[demand.tier as usize] = Some(demand),
                 // Only the memory of the peer can stop the messages of a closing session.
                 Output::Full { mailbox } if self.is_closing => self.reject_all(mailbox, Fate::Full, |_| true),
                 Output::Full { mailbox } => self.on_full(mailbox),
@@ -80,11 +76,6 @@ impl Outbox {
         self.is_unreachable
     }
 
-    pub(crate) fn on_max_data(&mut self, limit: CreditLimit) {
-        self.flows.on_max_data(limit, &mut self.flow_outputs);
-        self.apply_outputs();
-    }
-
     pub(crate) fn on_grant(&mut self, grant: CreditGrant, now: Instant) {
         self.flows.on_grant(grant, now, &mut self.flow_outputs);
         // At once, so that new messages do not take the credit of the waiting ones.
@@ -96,7 +87,7 @@ impl Outbox {
         self.apply_outputs();
     }
 
-    /// Returns the frame that gives back idle shared credit. It must be sent.
+    /// Returns the frame that gives back idle credit. It must be sent.
     pub(crate) fn give_back(&mut self) -> Option<ControlFrame> {
         self.flows.give_back().map(|total| ControlFrame::SharedCreditReturned { total })
     }
@@ -104,19 +95,8 @@ impl Outbox {
     pub(crate) fn on_mailbox_closed(&mut self, mailbox: u64) {
         if let Some(control) = &mut self.control {
             control.blocked.remove(&mailbox);
-            control.promised.remove(&mailbox);
         }
         self.flows.on_mailbox_closed(mailbox, &mut self.flow_outputs);
-        self.apply_outputs();
-    }
-
-    pub(crate) fn on_credit_scarce(&mut self, scarcity: CreditScarcity) {
-        self.flows.on_credit_scarce(scarcity, &mut self.flow_outputs);
-        self.apply_outputs();
-    }
-
-    pub(crate) fn on_reclaim_idle_credit(&mut self) {
-        self.flows.reclaim_idle_credit(&mut self.flow_outputs);
         self.apply_outputs();
     }
 }

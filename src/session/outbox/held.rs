@@ -10,11 +10,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use super::{Content, Outbox, QueuedMessage};
-use crate::proto::flow::{Backlog, Fullness, MESSAGE_OVERHEAD, SendRequest};
+use crate::proto::flow::{Backlog, MESSAGE_OVERHEAD, SendRequest};
 use crate::session::fates::Fate;
 use crate::session::lane::{Lane, Large};
 use crate::util::budget::MemoryShare;
-use crate::wire::ControlFrame;
 
 /// A message counts as at most this part of the capacity, so that one large message leaves space for others.
 const MAX_CHARGE_DIVISOR: usize = 4;
@@ -144,34 +143,17 @@ impl Outbox {
         self.flows.waiting(mailbox).take_while(|(_, message)| message.is_promised()).count() as u64
     }
 
-    pub(crate) fn on_mailbox_full(&mut self, mailbox: u64, report: Fullness) {
-        if self.flows.on_fullness(mailbox, report) {
-            self.on_full(mailbox);
-            self.settle();
-        }
-    }
-
     /// Handles a mailbox whose blocked messages wait for a reader that does not keep up.
     pub(super) fn on_full(&mut self, mailbox: u64) {
         self.reject_all(mailbox, Fate::Full, QueuedMessage::is_droppable);
         // In the mailbox, they survive this node and leave its memory to other flows.
-        self.request_for_held(mailbox);
+        self.overfill(mailbox);
     }
 
-    /// Asks for the credit of the held messages at the front of a flow.
-    fn request_for_held(&mut self, mailbox: u64) {
+    /// Lets the held messages at the front of a flow exceed the capacity of their mailbox.
+    fn overfill(&mut self, mailbox: u64) {
         if let Some(limit) = self.flows.needed_limit(mailbox, |message| !message.is_awaited()) {
             self.flows.overfill(mailbox, limit, &mut self.flow_outputs);
-        }
-    }
-
-    pub(super) fn request_overfill(&mut self, mailbox: u64, limit: u64) {
-        if self.held.capacity > 0 {
-            let frame = ControlFrame::Promised { mailbox, limit, is_closing: self.is_closing };
-            self.control().promised.insert(mailbox, frame);
-        } else {
-            // This peer has no such frame. The messages have waited for its connection.
-            self.reject_all(mailbox, Fate::Full, |_| true);
         }
     }
 
@@ -179,7 +161,7 @@ impl Outbox {
     pub(super) fn flush_held(&mut self) {
         for mailbox in self.flows.blocked_mailboxes() {
             self.reject_all(mailbox, Fate::NotConnected, QueuedMessage::is_awaited);
-            self.request_for_held(mailbox);
+            self.overfill(mailbox);
         }
         self.settle();
         self.is_flushing = self.held.used() > 0;

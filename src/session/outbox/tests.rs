@@ -3,16 +3,16 @@ use std::net::IpAddr;
 
 use super::*;
 use crate::id::{NodeId, NodeName};
-use crate::proto::flow::CreditLimit;
 use crate::proto::peer::SessionCounters;
-use crate::wire::{Capabilities, FrameReader, MessageStreamFrame, NodeFlags, Purpose};
+use crate::wire::credit::{MailboxLimits, ReadReport, ReaderState};
+use crate::wire::{FrameReader, MessageStreamFrame, NodeFlags, Purpose};
 
 const MAILBOX: u64 = 1;
 
 /// Cost of one message of these tests, which is also the initial window.
 const COST: u64 = 1024;
 
-fn outbox(capabilities: u64) -> Outbox {
+fn outbox() -> Outbox {
     let peer = VerifiedPeer {
         #[cfg(feature = "guests")]
         grant: None,
@@ -27,10 +27,7 @@ fn outbox(capabilities: u64) -> Outbox {
         flags: NodeFlags::default(),
         max_message: 16 << 20,
         initial_window: COST as u32,
-        max_flows: 8 << 10,
-        mailbox_limits: Default::default(),
-        capabilities: Capabilities::from_bits(capabilities),
-        accepts_named: true,
+        mailbox_limits: MailboxLimits { messages: 0, bytes: 0, flows: 1 },
         frame_budget: 1 << 20,
         observed_address: None,
         purpose: Purpose::Session,
@@ -60,6 +57,13 @@ fn send_blocked(outbox: &mut Outbox, mark: u8) -> StartedWait {
     }
 }
 
+/// Reports that the mailbox has read this number of messages.
+fn report(outbox: &mut Outbox, messages: u64, reader: ReaderState) {
+    let report = ReadReport { seq: 1, messages, cost: messages * COST, window: COST, share: COST, reader };
+    outbox.on_report(MAILBOX, report, std::time::Instant::now());
+    outbox.settle();
+}
+
 /// Writes the queued messages, and returns their numbers and marks.
 fn write(outbox: &mut Outbox) -> Vec<(u64, u8)> {
     let mut bytes = Vec::new();
@@ -80,14 +84,14 @@ fn write(outbox: &mut Outbox) -> Vec<(u64, u8)> {
 
 #[test]
 fn cancelled_send_leaves_no_gap_in_the_numbers() {
-    let mut outbox = outbox(0);
+    let mut outbox = outbox();
     send(&mut outbox, b'a', true).unwrap();
     let cancelled = send_blocked(&mut outbox, b'b');
     let mut kept = send_blocked(&mut outbox, b'c');
     assert!(outbox.cancel_blocked(MAILBOX, cancelled.ticket));
     assert_eq!(write(&mut outbox), [(0, b'a')]);
 
-    outbox.on_max_data(CreditLimit { mailbox: MAILBOX, seq: u64::MAX, limit: 2 * COST });
+    report(&mut outbox, 1, ReaderState::Reading);
     assert_matches!(kept.outcome.try_recv(), Ok(Ok(())));
     assert!(!outbox.cancel_blocked(MAILBOX, kept.ticket));
     assert_eq!(write(&mut outbox), [(1, b'c')]);
@@ -96,7 +100,7 @@ fn cancelled_send_leaves_no_gap_in_the_numbers() {
 
 #[test]
 fn close_fails_blocked_sends_and_keeps_accepted_messages() {
-    let mut outbox = outbox(0);
+    let mut outbox = outbox();
     send(&mut outbox, b'a', true).unwrap();
     let mut blocked = send_blocked(&mut outbox, b'b');
     outbox.close();
@@ -106,12 +110,12 @@ fn close_fails_blocked_sends_and_keeps_accepted_messages() {
 }
 
 #[test]
-fn message_without_credit_is_held_only_for_a_peer_with_flow_reports() {
-    let second_send = |capabilities| {
-        let mut outbox = outbox(capabilities);
-        send(&mut outbox, b'a', false).unwrap();
-        send(&mut outbox, b'b', false)
-    };
-    assert_matches!(second_send(0), Err(SendRejection::Full));
-    assert_matches!(second_send(Capability::FlowReports.bit()), Ok(Sent::Accepted));
+fn message_without_space_is_held_until_its_reader_is_late() {
+    let mut outbox = outbox();
+    send(&mut outbox, b'a', false).unwrap();
+    assert_matches!(send(&mut outbox, b'b', false), Ok(Sent::Accepted));
+    assert_eq!(write(&mut outbox), [(0, b'a')]);
+    report(&mut outbox, 0, ReaderState::Stopped);
+    assert_eq!(write(&mut outbox), [(1, b'b')], "the promised message enters the full mailbox");
+    assert_matches!(send(&mut outbox, b'c', false), Err(SendRejection::Full));
 }

@@ -8,7 +8,6 @@ use tokio::time::Instant;
 
 use super::{Found, Handler, HandlerRequest, Work};
 use crate::codec::WantsNames;
-use crate::error::CodecError;
 use crate::id::NodeId;
 use crate::session::Session;
 use crate::session::calls::EncodedValue;
@@ -21,7 +20,7 @@ use crate::session::schemas::{TypeInfo, Usage};
 use crate::shared::Shared;
 use crate::shared::method_stats::{MethodCounters, Verdict};
 use crate::util::sync::lock;
-use crate::wire::{CallHeader, CallStatus, Capability, Explanation};
+use crate::wire::{CallHeader, CallStatus, Explanation};
 
 /// Sends the result of a handler to the caller, and counts towards the handler limits until it is dropped. If it is
 /// dropped without a result, the caller is notified that the handler was stopped. A peer that does not read responses
@@ -112,12 +111,6 @@ impl Responder {
         if let ResponseTarget::Peer { session, .. } = &self.to { Some(session) } else { None }
     }
 
-    /// Returns a response unless the caller lacks its codec.
-    #[inline]
-    pub(crate) fn check_codec(&self, response: EncodedValue) -> Result<EncodedValue, CodecError> {
-        self.session().map_or(Ok(()), |session| session.check_codec(&response.kind.schema)).map(|()| response)
-    }
-
     /// Counts the call once, before its caller can receive the result.
     fn count(&self, verdict: Verdict) {
         // Only the task of the handler ends a call, so this needs no exchange.
@@ -184,13 +177,13 @@ impl Responder {
         self.to.streams()?.reader.as_ref()
     }
 
-    /// Ends the streamed responses before the call, if its requests are open and the caller supports that.
+    /// Ends the streamed responses before the call, if its requests are open.
     pub(crate) fn end_responses_early(&self) {
         if self.is_over() || !self.requests().is_some_and(ItemReader::is_open) {
             return;
         }
         match &self.to {
-            ResponseTarget::Peer { session, call, .. } if session.capabilities.has(Capability::FlowReports) => {
+            ResponseTarget::Peer { session, call, .. } => {
                 let end = CallHeader::ResponseEnd { id: call.id, items: self.to.end_responses() };
                 session.calls().push_header(call.id, &end);
             }

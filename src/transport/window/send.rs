@@ -24,8 +24,7 @@ use crate::util::sync::lock;
 /// Minimum size of the buffer, in bytes.
 const MIN_BUFFER: u64 = 64 * 1024;
 
-/// Size of the smallest turn, in bytes. A round of 1,000 turns takes 17 s at 1 Mbit/s, which is within the
-/// `frame_timeout` of a peer before version 0.1.2.
+/// Size of the smallest turn, in bytes. A round of 1,000 turns takes 17 s at 1 Mbit/s.
 const MIN_PIECE: usize = 2048;
 
 /// Range of the time for which a refused write waits for quinn. Within it, the time is an eighth of the round trip.

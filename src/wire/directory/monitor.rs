@@ -30,8 +30,8 @@ layouts! {
             gone: MailboxEnd,
             delivery_points: Vec<DeliveryPoint> as ToEnd<MAX_DELIVERY_POINTS>,
         },
-        /// A mailbox of the sender has failed for this reason. A [`MonitorFrame::Down`] with `Closed` follows, which is
-        /// all that older peers understand. The frame can be skipped.
+        /// A mailbox of the sender has failed for this reason. A [`MonitorFrame::Down`] with `Closed` follows. The frame can be
+        /// skipped.
         0xe3 = Failed { serial: u64, reason: Text as UpTo<MAX_FAILURE_REASON_LEN> },
     }
 

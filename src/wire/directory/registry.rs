@@ -20,8 +20,7 @@ layouts! {
         0x91 = Response { number: u64, clock: u64, response: RegistryResponse },
         /// The claim was cancelled or not granted.
         0x92 = Withdraw { scope: Text as Scope, name: Text, claim_id: ClaimId, clock: u64 },
-        /// Whether the sender is an arbiter, and if so, which others it counts. Only sent to peers with
-        /// [`Capability::Announcements`](crate::wire::Capability::Announcements).
+        /// Whether the sender is an arbiter, and if so, which others it counts.
         0x93 = Role { scope: Text as Scope, is_arbiter: bool, others: Vec<NodeId> as ToEnd<MAX_NAMED_ARBITERS> },
         /// A [`RegistryRequest::Challenge`] or its response, between two nodes that cannot reach each other. The
         /// receiver is the target, or forwards the frame to it. The frame can be skipped.

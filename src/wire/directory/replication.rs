@@ -36,8 +36,7 @@ layouts! {
         },
         /// Requests a log from this version on. With version 0, the whole log is sent again.
         0x86 = LogRequest { scope: Text as Scope, owner: NodeId, since: u64 },
-        /// Summaries of some logs. This frame and the next one are only sent to peers with
-        /// [`Capability::Announcements`](crate::wire::Capability::Announcements).
+        /// Summaries of some logs.
         0x87 = Announcement { scope: Text as Scope, logs: Vec<LogSummary> as ToEnd<{ usize::MAX }> },
         /// Like `Digest`, for each bucket. The receiver announces its logs in the buckets that differ, and responds to a
         /// request with the same frame.

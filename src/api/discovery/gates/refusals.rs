@@ -99,6 +99,7 @@ fn is_refusal(error: &ConnectError) -> bool {
             | ConnectError::NameInUse
             | ConnectError::PeerOverloaded
             | ConnectError::ProtocolViolation
+            | ConnectError::UnsupportedVersion
             | ConnectError::Tunnel { step: TunnelStep::HttpStatus(400..500), .. }
     )
 }

@@ -11,7 +11,6 @@ use crate::session::batch::MessageBatch;
 use crate::shared::Shared;
 use crate::util::clock::now;
 use crate::views::reunions::REUNION_TIME;
-use crate::wire::Capability;
 
 /// Number of senders from which departed ones are removed.
 const MIN_PRUNED: usize = 4;
@@ -63,12 +62,8 @@ impl MissedBroadcasts {
         // A new session states its position, unless the sender counts from zero again.
         let expected = if is_same_session { sender.position } else { 0 };
         let position = batch.position.map_or(expected, NonZeroU64::get);
-        let missed = match position.checked_sub(sender.position) {
-            Some(missed) => missed,
-            // The sender has forgotten this mailbox. The unknown part of the gap counts as one broadcast.
-            None if batch.from.capabilities.has(Capability::SharedCredit) => position + 1,
-            None => position,
-        };
+        // A sender with a lower position has forgotten this mailbox. The unknown part of the gap counts as one broadcast.
+        let missed = position.checked_sub(sender.position).unwrap_or(position + 1);
         sender.position = position + if batch.is_broadcast { batch.unread() } else { 0 };
         self.add(missed);
         if !is_same_session {

@@ -63,7 +63,6 @@ impl SentIn {
             return Ok(self.schema);
         }
         let schema = &kind().in_format(format).schema;
-        self.session.check_codec(schema)?;
         self.session.messages().declare(schema).ok_or(SendError::TooManyTypes)
     }
 

@@ -136,7 +136,7 @@ impl MailboxAttempts {
             return Err(SendError::Deadlock(to.clone()).into());
         }
         let id = AttemptId { serial: self.ticket.serial, attempt: self.attempts.fetch_add(1, Ordering::Relaxed) };
-        let outcome = shared.pending_replies.register(id, self.ticket.secret, to);
+        let outcome = shared.pending_replies.register(id, self.ticket.secret, to.node());
         let outcome = outcome.ok_or(Failure::NodeLimit)?;
         let _registered = Registered(shared, id);
         let call = OutgoingCall { id, timeout, deadline, has_copies: self.has_copies };

@@ -64,8 +64,7 @@ macro_rules! builder {
         /// when the session with the callee ends.
         ///
         /// # Errors
-        /// [`CallError`] if the handler did not start. It is [`CallError::RequestStreamUnsupported`] for a node of
-        /// version 0.1.0.
+        /// [`CallError`] if the handler did not start.
         ///
         /// # Cancel safety
         /// If the future is dropped, the call is cancelled, and the callee drops the handler if it has started.
@@ -205,13 +204,6 @@ impl RawRequestSender {
         }
     }
 
-    fn check(&self, request: &EncodedValue) -> Result<(), SendError> {
-        if let RunningHandler::Peer { session, .. } = &self.callee {
-            session.check_codec(&request.kind.schema)?;
-        }
-        SendError::check_size(request.body.len(), self.max_size())
-    }
-
     fn send(&mut self, value: Result<EncodedValue, CodecError>) -> Outlined<'_, Result<(), SendError>> {
         outline(async move {
             poll_fn(|context| self.poll_flush(context)).await?;
@@ -222,7 +214,7 @@ impl RawRequestSender {
 
     fn sending(&self, value: Result<EncodedValue, CodecError>) -> impl Future<Output = Result<(), SendError>> + use<> {
         let value = value.map_err(SendError::from);
-        let value = value.and_then(|value| self.check(&value).map(|()| value));
+        let value = value.and_then(|value| SendError::check_size(value.body.len(), self.max_size()).map(|()| value));
         let shared = self.shared.clone();
         let writer = self.writer.clone();
         let Self { deadline, total_timeout, .. } = *self;

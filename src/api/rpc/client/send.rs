@@ -100,9 +100,6 @@ impl Request<'_> {
             match queue(&session, room) {
                 Ok(queued) => return Ok(Sent::Queued(queued)),
                 Err(RequestError::Overloaded) => return Err(Failure::PeerLimit),
-                Err(RequestError::Unsupported) => {
-                    return Err(CallError::RequestStreamUnsupported(target.name().clone()).into());
-                }
                 // The session is closing, and `resolve` waits for the next one.
                 Err(RequestError::SessionEnded) => {}
             }
@@ -191,7 +188,6 @@ fn check(
     if !shared.may_call(session, method) && (shared.gate().is_some() || request.response.is_none()) {
         return Err(CallError::PermissionDenied(method.to_owned()));
     }
-    session.check_codec(&request.kind.schema)?;
     let size = request.body.len();
     SendError::check_size(size, shared.config.max_message_size)?;
     Ok(SendError::check_size(size, session.max_message)?)

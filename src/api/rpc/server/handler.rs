@@ -11,7 +11,7 @@ use tracing::{Instrument, Span};
 use super::context::EndGuard;
 use super::service_handle::ServiceHandle;
 use crate::api::message::coder::Coder;
-use crate::api::message::reading::{Refusal, Rules, Slot, Unread, check_response, read};
+use crate::api::message::reading::{Refusal, Slot, Unread, check_response, read};
 use crate::api::message::types::Message;
 use crate::api::node::handle::Node;
 use crate::api::rpc::Method;
@@ -317,9 +317,8 @@ fn check_encoded(
     if verdict == Verdict::Failure || content.is_err() {
         otel::set_error(&Span::current(), &format_args!("Err"));
     }
-    let content = content.and_then(|content| reply.check_codec(content));
     content.map(|content| (content, verdict)).map_err(|error| {
-        // Callers of version 0.1.0 know no better status.
+        // The caller gets this status only if there is no buffer space for the explanation.
         reply.explain(CallStatus::Panicked, unencodable(reply, &call.caller, &error));
         CallStatus::Cancelled
     })
@@ -402,18 +401,15 @@ fn read_request(
     let decoded = with_decoding_node(reply.shared(), || read(&call_schema.schema, request, body.clone(), slot));
     let unread = Unread { sent: &call_schema.schema, own: request, body: &body, slot };
     decoded.map_err(|error| reject_request(reply, call, call_schema, unread, &error))?;
-    match call_schema.response.as_ref().map(|expected| check_response(expected, response, || rules(reply))) {
+    match call_schema.response.as_ref().map(|expected| check_response(expected, response, || is_strict(reply))) {
         Some(Err(error)) => Err(reject_response(reply, call, call_schema, &error)),
         _ => Ok(()),
     }
 }
 
-fn rules(reply: &Responder) -> Rules {
-    match reply.session() {
-        Some(session) if !session.accepts_named => Rules::Original,
-        Some(_) if reply.shared().config.strict_names => Rules::Strict,
-        _ => Rules::Guessing,
-    }
+/// Returns whether the caller gets responses that it must not guess.
+fn is_strict(reply: &Responder) -> bool {
+    reply.session().is_some() && reply.shared().config.strict_names
 }
 
 /// Logs why a request cannot be decoded, and tells the caller.

@@ -15,7 +15,6 @@ use crate::api::outline::{Outlined, outline};
 use crate::error::{CodecError, SendError};
 use crate::session::calls::EncodedValue;
 use crate::session::calls::streams::ItemWriter;
-use crate::shared::Shared;
 use crate::util::sync::lock;
 use crate::wire::CallStatus;
 
@@ -52,7 +51,6 @@ async fn send(call: &StreamedCall, value: Result<EncodedValue, CodecError>) -> R
     tokio::task::consume_budget().await;
     let StreamedCall { reply, state, faults, .. } = call;
     let fail = |status, explanation| lock(faults).last_response = Some((status, explanation));
-    let value = value.and_then(|value| reply.check_codec(value));
     let value =
         value.inspect_err(|error| fail(CallStatus::Panicked, Some(unencodable(reply, &state.caller, error))))?;
     SendError::check_size(value.body.len(), reply.max_size())
@@ -117,7 +115,7 @@ impl<R> StreamSender<R> {
     ///
     /// When the handler returns, the caller reads the responses so far, and then
     /// [`CallError::StreamInterrupted`](crate::error::CallError::StreamInterrupted) with the first 900 bytes of the
-    /// reason. A caller of version 0.1.0 gets [`CallError::Cancelled`](crate::error::CallError::Cancelled).
+    /// reason.
     pub fn abort(self, reason: impl fmt::Display) {
         self.handle.call.interrupt(&reason.to_string());
     }
@@ -127,8 +125,8 @@ impl<R> StreamSender<R> {
         self.handle.call.reply.responses()
     }
 
-    pub(in crate::api::rpc) fn shared(&self) -> &Arc<Shared> {
-        self.handle.call.reply.shared()
+    pub(in crate::api::rpc) fn is_over(&self) -> bool {
+        self.handle.call.reply.is_over()
     }
 
     pub(in crate::api::rpc) fn max_size(&self) -> usize {

@@ -23,7 +23,7 @@ pub(super) struct StreamedCall {
 pub(super) struct Faults {
     /// A stream broke off.
     pub(super) interruption: Option<Explanation>,
-    /// The last response was not sent. Callers of version 0.1.0 receive only the status.
+    /// The last response was not sent.
     pub(super) last_response: Option<(CallStatus, Option<Explanation>)>,
     pub(super) has_open_writer: bool,
 }

@@ -1,12 +1,12 @@
-//! The receiver's account of the shared credit of one session. Sizes are in bytes.
+//! The receiver's account of the credit of one session. Sizes are in bytes.
 //!
 //! The limit of a tier is the sum of the released credit, the free credit, and the memory that the session holds in this
 //! tier and the lower ones. Released credit reduces the memory of the highest tier first, so no limit ever falls.
 
-use crate::proto::flow::inbound::InboundLimits;
+use super::InboundLimits;
 use crate::proto::flow::pool::{CreditBudget, CreditPool};
 use crate::proto::flow::{MESSAGE_OVERHEAD, Violation, free_credit};
-use crate::wire::credit::{CreditDemand, CreditGrant, MailboxLimits, Tier};
+use crate::wire::credit::{CreditDemand, CreditGrant, Tier};
 
 /// Factor by which each demand raises the credit that the sender gets in advance.
 const GROWTH: u64 = 4;
@@ -27,7 +27,6 @@ struct TierState {
 pub(super) struct Account {
     session: u64,
     limits: InboundLimits,
-    pub(super) capacity: MailboxLimits,
     tiers: [TierState; 3],
     /// Credit that the sender has used or returned, and the returned part.
     spent: u64,
@@ -42,21 +41,10 @@ pub(super) struct Account {
 }
 
 impl Account {
-    pub(super) fn new(session: u64, limits: InboundLimits, capacity: MailboxLimits) -> Self {
+    pub(super) fn new(session: u64, limits: InboundLimits) -> Self {
         let tiers =
             Tier::ALL.map(|tier| TierState { announced: free_credit(tier, limits.window), ..TierState::default() });
-        Self {
-            session,
-            limits,
-            capacity,
-            tiers,
-            spent: 0,
-            returned: 0,
-            released: 0,
-            freed: 0,
-            advance: 0,
-            has_transfer: false,
-        }
+        Self { session, limits, tiers, spent: 0, returned: 0, released: 0, freed: 0, advance: 0, has_transfer: false }
     }
 
     fn limit(&self, tier: Tier) -> u64 {

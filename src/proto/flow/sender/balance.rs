@@ -1,4 +1,4 @@
-//! The sender's account of the shared credit, and the flows that wait for it. Sizes are in bytes.
+//! The sender's account of the credit, and the flows that wait for it. Sizes are in bytes.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -57,7 +57,7 @@ impl Default for TierState {
 }
 
 #[derive(Debug)]
-pub(in crate::proto::flow) struct Balance {
+pub(super) struct Balance {
     pub(super) capacity: MailboxLimits,
     pub(super) initial_window: u64,
     limits: [u64; 3],

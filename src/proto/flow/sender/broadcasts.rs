@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use super::flow::Skip;
-use super::{Backlog, BlockedSendId, Credit, FlowSender, Output, SendRequest, SharedBody};
+use super::{Backlog, BlockedSendId, FlowSender, Output, SendRequest, SharedBody};
 use crate::proto::flow::{BroadcastCounts, Buffer, broadcast_cost};
 use crate::wire::credit::{ReaderState, Tier};
 use crate::wire::gaps::Gap;
@@ -29,8 +29,7 @@ impl<T> FlowSender<T> {
     /// Lets the blocked messages of a broadcast [wait for each other](super::convoys), until all of them have space, or until
     /// [`end_convoy`](Self::end_convoy).
     pub(crate) fn start_convoy(&mut self, ticket: BlockedSendId, mailboxes: &[u64], outputs: &mut Vec<Output<T>>) {
-        // Credit per flow could be exhausted by the members that wait.
-        if mailboxes.len() > 1 && self.commons.credit.balance().is_some() && self.is_connected() {
+        if mailboxes.len() > 1 && self.is_connected() {
             self.convoys.start(ticket.0, mailboxes);
             for mailbox in mailboxes {
                 self.send_waiting(*mailbox, outputs);
@@ -46,18 +45,14 @@ impl<T> FlowSender<T> {
     pub(crate) fn add_shared_frame(&mut self, body: usize, recipients: usize, buffer: Buffer) -> u64 {
         let cost = broadcast_cost(body, recipients);
         self.commons.buffers[buffer as usize].add_frame(cost, buffer);
-        if let Credit::Shared(balance) = &mut self.commons.credit {
-            balance.pay(body as u64);
-        }
+        self.commons.balance.pay(body as u64);
         cost
     }
 
     /// Records that all accepted messages have their frames.
     pub(crate) fn end_frames(&mut self) {
         debug_assert!(self.commons.gaps.is_empty(), "each frame has taken its gaps");
-        if let Credit::Shared(balance) = &mut self.commons.credit {
-            balance.end_frames();
-        }
+        self.commons.balance.end_frames();
     }
 
     /// Returns the gaps before accepted messages, which are given by mailbox and number.
@@ -98,7 +93,6 @@ impl<T> FlowSender<T> {
         for (mailbox, flow) in std::mem::take(&mut self.flows) {
             debug_assert!(flow.waiting.is_empty(), "blocked messages end first");
             counts.add(mailbox, flow.addressed);
-            self.commons.credit.remove(mailbox);
         }
         counts
     }
@@ -109,13 +103,13 @@ impl<T> FlowSender<T> {
         let flow = self.flows.get_mut(&mailbox)?;
         let first = flow.first_request().filter(|first| flow.lacks_space(&self.commons, first))?;
         let progress_at = *flow.progress_at.get_or_insert(now);
-        match &self.commons.credit {
-            Credit::PerFlow(_) => Some(progress_at),
-            Credit::Shared(_) if flow.report.reader == ReaderState::Stopped => Some(progress_at),
-            Credit::Shared(balance) if flow.claim(balance, &first).tier == Tier::Awaited => {
-                Some(progress_at.max(balance.refused_at(Tier::Awaited)?))
-            }
-            Credit::Shared(_) => None,
+        let balance = &self.commons.balance;
+        if flow.report.reader == ReaderState::Stopped {
+            Some(progress_at)
+        } else if flow.claim(balance, &first).tier == Tier::Awaited {
+            Some(progress_at.max(balance.refused_at(Tier::Awaited)?))
+        } else {
+            None
         }
     }
 
@@ -129,7 +123,7 @@ impl<T> FlowSender<T> {
         now: Instant,
         outputs: &mut Vec<Output<T>>,
     ) -> Option<Backlog> {
-        let balance = self.commons.credit.balance()?;
+        let balance = &self.commons.balance;
         let flow = self.flows.get_mut(&mailbox)?;
         let first = flow.first_request().filter(|first| flow.lacks_space(&self.commons, first))?;
         let (ticket, _) = flow.waiting.iter().find(|(_, waiting)| is_awaited(&waiting.item))?;
@@ -163,27 +157,12 @@ impl<T> FlowSender<T> {
         if flow.report.messages < until {
             let patience = flow.skip.map_or(patience, |skip| skip.patience.max(patience));
             flow.skip = Some(Skip { patience, until });
-            if self.commons.credit.balance().is_some() {
-                flow.request_report(mailbox, 0, outputs);
-            }
+            flow.request_report(mailbox, 0, outputs);
         }
     }
 
     /// Returns whether a broadcast with this patience skips a mailbox.
-    pub(crate) fn is_skipped(
-        &mut self,
-        request: &SendRequest,
-        patience: Duration,
-        outputs: &mut Vec<Output<T>>,
-    ) -> bool {
-        let Some(flow) = self.flows.get_mut(&request.mailbox).filter(|flow| flow.skip.is_some()) else { return false };
-        // Without reports, only new credit shows that the mailbox is read.
-        if self.commons.credit.balance().is_none() && flow.waiting.is_empty() {
-            flow.request_window(&mut self.commons, request, outputs);
-            if !flow.is_full(&self.commons, request) && flow.has_window(&self.commons, request.cost()) {
-                flow.skip = None;
-            }
-        }
-        flow.skip.is_some_and(|skip| patience <= skip.patience)
+    pub(crate) fn is_skipped(&self, mailbox: u64, patience: Duration) -> bool {
+        self.flows.get(&mailbox).and_then(|flow| flow.skip).is_some_and(|skip| patience <= skip.patience)
     }
 }

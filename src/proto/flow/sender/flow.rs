@@ -7,49 +7,16 @@ use super::balance::{Balance, Claim, Place};
 use super::requests::{Backlog, Output, SendRequest};
 use crate::proto::flow::MESSAGE_OVERHEAD;
 use crate::proto::flow::buffer::{SendBuffer, SizeClass, Usage};
-use crate::proto::flow::per_flow::Grants;
 use crate::proto::flow::stall::{MAX_OVERFILL, Stall};
 use crate::util::line::Line;
 use crate::wire::credit::{MailboxLimits, ReadReport, ReaderState, Tier};
 
-/// The credit of a session. The HELLO of the peer selects the variant.
-#[derive(Debug)]
-pub(in crate::proto::flow) enum Credit {
-    Shared(Balance),
-    PerFlow(Box<Grants>),
-}
-
-impl Credit {
-    #[inline]
-    pub(super) fn balance(&self) -> Option<&Balance> {
-        match self {
-            Self::Shared(balance) => Some(balance),
-            Self::PerFlow(_) => None,
-        }
-    }
-
-    #[inline]
-    pub(super) fn balance_mut(&mut self) -> Option<&mut Balance> {
-        match self {
-            Self::Shared(balance) => Some(balance),
-            Self::PerFlow(_) => None,
-        }
-    }
-
-    /// Removes the state of an ended flow.
-    pub(super) fn remove(&mut self, mailbox: u64) {
-        if let Self::PerFlow(grants) = self {
-            grants.remove(mailbox);
-        }
-    }
-}
-
 /// State that the flows of a session share.
 #[derive(Debug)]
-pub(in crate::proto::flow) struct Commons {
+pub(super) struct Commons {
     /// Indexed by [`Buffer`](crate::proto::flow::Buffer).
     pub(super) buffers: [SendBuffer; 3],
-    pub(in crate::proto::flow) credit: Credit,
+    pub(super) balance: Balance,
     pub(super) is_connected: bool,
     /// Flows that may wait for a connection.
     pub(super) unconnected: BTreeSet<u64>,
@@ -65,11 +32,11 @@ pub(super) enum Obstacle {
     Connection,
     Window,
     Buffer,
-    SharedCredit,
+    Credit,
 }
 
 #[derive(Debug)]
-pub(in crate::proto::flow) struct Waiting<T> {
+pub(super) struct Waiting<T> {
     pub(super) request: SendRequest,
     /// Value of [`SendFlow::addressed`] before this message.
     pub(super) position: u64,
@@ -84,13 +51,11 @@ pub(super) struct Skip {
 }
 
 #[derive(Debug)]
-pub(in crate::proto::flow) struct SendFlow<T> {
-    pub(in crate::proto::flow) next_number: u64,
-    pub(in crate::proto::flow) sent: u64,
-    pub(in crate::proto::flow) limit: u64,
-    /// Sequence number of the last request or return of credit.
-    pub(in crate::proto::flow) seq: u64,
-    pub(in crate::proto::flow) waiting: Line<Waiting<T>>,
+pub(super) struct SendFlow<T> {
+    pub(super) next_number: u64,
+    pub(super) sent: u64,
+    pub(super) limit: u64,
+    pub(super) waiting: Line<Waiting<T>>,
     /// Cost of these messages, in bytes.
     pub(super) waiting_cost: u64,
     /// Indexed like [`Commons::buffers`].
@@ -104,7 +69,7 @@ pub(in crate::proto::flow) struct SendFlow<T> {
     pub(super) addressed: u64,
     pub(super) announced: u64,
     /// Time of the last sign of progress. `None` stands for the time at which it is next needed.
-    pub(in crate::proto::flow) progress_at: Option<Instant>,
+    pub(super) progress_at: Option<Instant>,
     pub(super) skip: Option<Skip>,
     pub(super) stall: Stall,
 }
@@ -115,7 +80,6 @@ impl<T> SendFlow<T> {
             next_number: 0,
             sent: 0,
             limit,
-            seq: 0,
             waiting: Line::default(),
             waiting_cost: 0,
             usage: Default::default(),
@@ -147,20 +111,17 @@ impl<T> SendFlow<T> {
 
     /// Returns whether nothing was sent or requested, and no message waits.
     pub(super) fn is_unused(&self) -> bool {
-        self.next_number == 0 && self.seq == 0 && self.waiting.is_empty()
+        self.next_number == 0 && !self.has_asked && self.report.seq == 0 && self.waiting.is_empty()
     }
 
-    /// Returns the cost of the messages that the mailbox may not have read. Only shared credit has this information.
+    /// Returns the cost of the messages that the mailbox may not have read.
     fn unread(&self) -> u64 {
         self.sent - self.report.cost
     }
 
     #[inline]
     pub(super) fn has_window(&self, commons: &Commons, cost: u64) -> bool {
-        if self.sent + cost <= self.limit {
-            return true;
-        }
-        commons.credit.balance().is_some_and(|balance| self.fits_mailbox(balance, cost))
+        self.sent + cost <= self.limit || self.fits_mailbox(&commons.balance, cost)
     }
 
     #[inline]
@@ -204,8 +165,8 @@ impl<T> SendFlow<T> {
             Some(Obstacle::Window)
         } else if !commons.buffers[request.buffer as usize].admits(request.cost()) {
             Some(Obstacle::Buffer)
-        } else if commons.credit.balance().is_some_and(|balance| !balance.can_pay(&self.claim(balance, request))) {
-            Some(Obstacle::SharedCredit)
+        } else if !commons.balance.can_pay(&self.claim(&commons.balance, request)) {
+            Some(Obstacle::Credit)
         } else {
             None
         }
@@ -213,19 +174,15 @@ impl<T> SendFlow<T> {
 
     /// Returns whether the mailbox or the memory of its node has no space for a message.
     pub(super) fn lacks_space(&self, commons: &Commons, request: &SendRequest) -> bool {
-        let lacks_memory = |balance: &Balance| {
-            let claim = self.claim(balance, request);
-            balance.refused_at(claim.tier).is_some() && (self.place.is_some() || !balance.can_pay(&claim))
-        };
-        !self.has_window(commons, request.cost()) || commons.credit.balance().is_some_and(lacks_memory)
+        let balance = &commons.balance;
+        let claim = self.claim(balance, request);
+        !self.has_window(commons, request.cost())
+            || balance.refused_at(claim.tier).is_some() && (self.place.is_some() || !balance.can_pay(&claim))
     }
 
     /// Returns whether the next message would wait for a reader that does not keep up.
     pub(super) fn is_full(&self, commons: &Commons, next: &SendRequest) -> bool {
-        match &commons.credit {
-            Credit::Shared(_) => self.report.reader.is_late() && self.lacks_space(commons, next),
-            Credit::PerFlow(grants) => grants.is_full(next.mailbox),
-        }
+        self.report.reader.is_late() && self.lacks_space(commons, next)
     }
 
     #[inline]
@@ -250,22 +207,21 @@ impl<T> SendFlow<T> {
         if request.shared.is_none() {
             buffer.add_frame(cost, request.buffer);
         }
-        if let Credit::Shared(balance) = &mut commons.credit {
-            match request.shared {
-                Some(shared) => balance.pay_recipient(shared.ticket.0, request.body as u64, shared.max_recipients),
-                None => balance.pay(cost),
-            }
-            if cost > balance.initial_window && self.fits_mailbox(balance, cost) {
-                // A small message behind this one need not wait until it is read.
-                self.limit = self.limit.max(self.sent + cost + balance.initial_window);
-            }
-            if position != self.announced {
-                commons.gaps.insert((request.mailbox, self.next_number), position);
-            }
-            if self.unread() == 0 {
-                // Patience starts with the first unread message.
-                self.progress_at = None;
-            }
+        let balance = &mut commons.balance;
+        match request.shared {
+            Some(shared) => balance.pay_recipient(shared.ticket.0, request.body as u64, shared.max_recipients),
+            None => balance.pay(cost),
+        }
+        if cost > balance.initial_window && self.fits_mailbox(balance, cost) {
+            // A small message behind this one need not wait until it is read.
+            self.limit = self.limit.max(self.sent + cost + balance.initial_window);
+        }
+        if position != self.announced {
+            commons.gaps.insert((request.mailbox, self.next_number), position);
+        }
+        if self.unread() == 0 {
+            // Patience starts with the first unread message.
+            self.progress_at = None;
         }
         self.announced = position + u64::from(request.shared.is_some());
         self.has_asked = false;
@@ -281,12 +237,12 @@ impl<T> SendFlow<T> {
         let SendRequest { mailbox, buffer, .. } = request;
         match obstacle {
             Obstacle::Connection => _ = commons.unconnected.insert(mailbox),
-            Obstacle::Window => self.request_window(commons, &request, outputs),
+            Obstacle::Window => self.request_window(&request, outputs),
             Obstacle::Buffer => {
                 commons.buffers[buffer as usize].start_waiting(mailbox, &mut self.usage[buffer as usize])
             }
-            Obstacle::SharedCredit => {
-                let balance = commons.credit.balance_mut().expect("only shared credit is this obstacle");
+            Obstacle::Credit => {
+                let balance = &mut commons.balance;
                 let claim = self.claim(balance, &request);
                 self.place = Some(balance.start_waiting(mailbox, ticket, claim));
                 if balance.refused_at(claim.tier).is_some() {
@@ -304,33 +260,19 @@ impl<T> SendFlow<T> {
         for (buffer, usage) in commons.buffers.iter_mut().zip(self.usage) {
             buffer.stop_waiting(mailbox, usage);
         }
-        if let Some((balance, place)) = commons.credit.balance_mut().zip(self.place.take()) {
-            balance.stop_waiting(place);
+        if let Some(place) = self.place.take() {
+            commons.balance.stop_waiting(place);
         }
     }
 
-    pub(super) fn request_window(
-        &mut self,
-        commons: &mut Commons,
-        request: &SendRequest,
-        outputs: &mut Vec<Output<T>>,
-    ) {
-        let mailbox = request.mailbox;
-        let Credit::PerFlow(grants) = &mut commons.credit else {
-            return self.request_report(mailbox, self.unread() + request.cost(), outputs);
-        };
-        let limit = self.sent + request.cost();
-        if limit > self.limit && grants.request(mailbox, limit) {
-            self.seq += 1;
-            outputs.push(Output::RequestCredit { mailbox, seq: self.seq, sent: self.sent, limit });
-        }
+    pub(super) fn request_window(&mut self, request: &SendRequest, outputs: &mut Vec<Output<T>>) {
+        self.request_report(request.mailbox, self.unread() + request.cost(), outputs);
     }
 
     /// `window` is the size that the next message needs, or zero.
     pub(super) fn request_report(&mut self, mailbox: u64, window: u64, outputs: &mut Vec<Output<T>>) {
         if !std::mem::replace(&mut self.has_asked, true) {
-            self.seq += 1;
-            outputs.push(Output::RequestCredit { mailbox, seq: self.seq, sent: self.sent, limit: self.sent + window });
+            outputs.push(Output::RequestReport { mailbox, sent: self.sent, limit: self.sent + window });
         }
     }
 }

@@ -7,12 +7,6 @@ use crate::wire::credit::CreditDemand;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct BlockedSendId(pub(super) u64);
 
-#[cfg(test)]
-impl BlockedSendId {
-    /// Id for messages that did not wait.
-    pub(in crate::proto::flow) const NONE: Self = Self(u64::MAX);
-}
-
 /// A message that was blocked and is now accepted. It must be written at once.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct AcceptedSend<T> {
@@ -57,25 +51,13 @@ pub(crate) struct SendRequest {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Output<T> {
     Write(AcceptedSend<T>),
-    /// Send `BLOCKED`: `sent` bytes were sent, and credit up to `limit` is needed.
-    RequestCredit {
+    /// Ask for the next report: `sent` bytes were sent, and the flow needs a window up to `limit`.
+    RequestReport {
         mailbox: u64,
-        seq: u64,
         sent: u64,
         limit: u64,
     },
-    /// Return unused credit, because other flows wait for it.
-    ReturnCredit {
-        mailbox: u64,
-        seq: u64,
-        limit: u64,
-    },
-    /// Ask a peer that checks the limit of each flow for credit, although the mailbox may be full.
-    RequestOverfill {
-        mailbox: u64,
-        limit: u64,
-    },
-    DemandSharedCredit(CreditDemand),
+    DemandCredit(CreditDemand),
     /// The blocked messages to this mailbox wait for a reader that does not keep up.
     Full {
         mailbox: u64,

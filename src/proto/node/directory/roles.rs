@@ -1,13 +1,7 @@
 //! Whether this node is an arbiter or stands by, and how its peers learn of it. The registry's `selection` has the rules.
 //!
 //! A `Ready` frame declares its sender an arbiter in all scopes, except those for which a `Role` frame has said
-//! otherwise. *Legacy* peers, which do not accept that frame, have no such exception, and cannot be told reliably that
-//! a role has ended. A node that stands by therefore sends them no `Ready` frame. It sends one, and is an arbiter in all
-//! scopes until that peer has ended, in these cases:
-//!
-//! - The peer needs the frame to become ready.
-//! - This node is an arbiter in any scope.
-//! - This node claims a name, and the peer is an arbiter. Its handovers ask no witnesses, but only other arbiters.
+//! otherwise.
 //!
 //! The members of a scope find each other through the entries of its arbiters. While none is listed, each client
 //! *advertises* the scope with the same entry. It has no other effect, because no node counts a client as an arbiter.
@@ -32,22 +26,8 @@ pub(super) struct Roles {
     standby: BTreeMap<Text, Option<Instant>>,
     /// Scopes in which a peer stands by, according to its session.
     peers_standing_by: BTreeMap<NodeId, BTreeSet<Text>>,
-    /// Legacy peers with a session.
-    legacy: BTreeMap<NodeId, Readiness>,
-    /// Legacy peers to which this ready node has sent no `Ready` frame.
-    uninformed: BTreeSet<NodeId>,
-    /// Legacy nodes that count this node as an arbiter.
-    bound_to: BTreeSet<NodeId>,
     /// Scopes that this client advertises.
     advertised: BTreeSet<Text>,
-}
-
-/// Readiness of a legacy peer. A ready node sends `Ready` before its first entries.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Readiness {
-    Unknown,
-    Waiting,
-    Ready,
 }
 
 impl Roles {
@@ -55,28 +35,8 @@ impl Roles {
         self.standby.values().flatten().min().copied()
     }
 
-    pub(super) fn on_legacy_session(&mut self, peer: NodeId) {
-        self.legacy.insert(peer, Readiness::Unknown);
-    }
-
     pub(super) fn on_session_down(&mut self, peer: &NodeId) {
         self.peers_standing_by.remove(peer);
-        self.legacy.remove(peer);
-        self.uninformed.remove(peer);
-    }
-
-    pub(super) fn on_generation_ended(&mut self, node: &NodeId) {
-        self.bound_to.remove(node);
-    }
-
-    pub(super) fn on_entries(&mut self, peer: &NodeId) {
-        if let Some(readiness @ Readiness::Unknown) = self.legacy.get_mut(peer) {
-            *readiness = Readiness::Waiting;
-        }
-    }
-
-    fn is_waiting(&self, peer: &NodeId) -> bool {
-        self.legacy.get(peer) == Some(&Readiness::Waiting)
     }
 
     fn stands_by(&self, peer: &NodeId, scope: &Text) -> bool {
@@ -107,34 +67,23 @@ impl Directory {
         }
     }
 
-    /// Changes at most one role, or else informs the legacy peers. Returns whether outputs may follow.
+    /// Changes at most one role. Returns whether it has done so.
     pub(super) fn update_roles(&mut self, now: Instant) -> bool {
         if self.is_client && self.bootstrap.is_ready() && self.update_advertisement() {
             return true;
         }
-        if self.roles.standby.is_empty() && self.roles.uninformed.is_empty() && !self.registry.is_large() {
+        if self.roles.standby.is_empty() && !self.registry.is_large() {
             return false;
         }
-        let is_arbiter = self.scopes.iter().any(|scope| self.declares(scope));
-        let may_decide = |peer| self.registry.has_claims() && self.registry.has_declared("", peer);
-        let is_due = |peer| is_arbiter || self.roles.is_waiting(peer) || may_decide(peer);
-        let due: Vec<_> = self.roles.uninformed.iter().filter(|peer| is_due(peer)).cloned().collect();
-        let is_bound = !due.is_empty() || !self.roles.bound_to.is_empty();
         if !self.has_choice() {
             self.roles.standby.values_mut().for_each(|due| *due = None);
-        } else if let Some(scope) = self.scopes.clone().into_iter().find(|scope| self.must_change(scope, is_bound, now))
-        {
-            self.change_role(scope);
-            return true;
+            return false;
         }
-        for peer in &due {
-            self.roles.uninformed.remove(peer);
-            self.send_ready(peer.clone());
-            if self.is_withdrawn() {
-                self.resign_as_arbiter();
-            }
-        }
-        !due.is_empty()
+        let Some(scope) = self.scopes.clone().into_iter().find(|scope| self.must_change(scope, now)) else {
+            return false;
+        };
+        self.change_role(scope);
+        true
     }
 
     /// Starts or stops advertising at most one scope. Returns whether it has done so.
@@ -153,10 +102,10 @@ impl Directory {
         true
     }
 
-    fn must_change(&mut self, scope: &Text, is_bound: bool, now: Instant) -> bool {
-        let Some(due) = self.roles.standby.get_mut(scope) else { return !is_bound && self.registry.is_surplus(scope) };
+    fn must_change(&mut self, scope: &Text, now: Instant) -> bool {
+        let Some(due) = self.roles.standby.get_mut(scope) else { return self.registry.is_surplus(scope) };
         *due = self.registry.promotion_delay(scope).map(|delay| due.unwrap_or(now + delay));
-        is_bound || due.is_some_and(|due| due <= now)
+        due.is_some_and(|due| due <= now)
     }
 
     fn change_role(&mut self, scope: Text) {
@@ -173,7 +122,7 @@ impl Directory {
     }
 
     pub(super) fn send_role(&mut self, to: &NodeId, scope: &Text) {
-        if self.bootstrap.is_ready() && *to != self.id && !self.roles.legacy.contains_key(to) {
+        if self.bootstrap.is_ready() && *to != self.id {
             let is_arbiter = self.declares(scope);
             let others = if is_arbiter { self.registry.named_arbiters(scope) } else { Vec::new() };
             let role = RegistryFrame::Role { scope: scope.clone(), is_arbiter, others };
@@ -183,26 +132,16 @@ impl Directory {
 
     /// Notifies a peer that this node is ready.
     pub(super) fn send_ready(&mut self, peer: NodeId) {
-        if !self.roles.legacy.contains_key(&peer) {
-            for scope in self.scopes.clone() {
-                if self.registry.is_large() || self.roles.standby.contains_key(&scope) {
-                    self.send_role(&peer, &scope);
-                }
+        for scope in self.scopes.clone() {
+            if self.registry.is_large() || self.roles.standby.contains_key(&scope) {
+                self.send_role(&peer, &scope);
             }
-        } else if !(self.roles.standby.is_empty() || self.is_withdrawn() && self.roles.is_waiting(&peer)) {
-            self.roles.uninformed.insert(peer);
-            return;
-        } else if self.has_choice() {
-            self.roles.bound_to.insert(peer.clone());
         }
         self.send(peer, DirectoryFrame::Ready);
     }
 
     /// Counts a ready peer as an arbiter, unless it stands by. Reports of other nodes about it do not count.
     pub(super) fn on_peer_ready(&mut self, peer: &NodeId, now: Instant) {
-        if let Some(readiness) = self.roles.legacy.get_mut(peer) {
-            *readiness = Readiness::Ready;
-        }
         for scope in self.scopes.clone() {
             if self.replication.shares_scope(peer, &scope) == Some(true) && !self.roles.stands_by(peer, &scope) {
                 self.set_arbiter(scope, peer.clone(), true, now);

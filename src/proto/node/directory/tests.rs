@@ -1045,8 +1045,7 @@ impl Single {
     /// Starts a session with a ready peer.
     fn start_session(&mut self, name: &str, is_client: bool) -> Vec<Output> {
         let source = std::net::IpAddr::from([10, 0, 0, 1]).into();
-        let mut outputs =
-            self.handle(Input::SessionUp { peer: node_id(name), source, is_client, accepts_announcements: true });
+        let mut outputs = self.handle(Input::SessionUp { peer: node_id(name), source, is_client });
         let scopes = vec![wire::replication::OwnLogSummary { scope: text(""), version: 0, digest: 0 }];
         for frame in [DirectoryFrame::Replication(Frame::Status { scopes }), DirectoryFrame::Ready] {
             outputs.extend(self.handle(Input::Frame { from: node_id(name), frame }));

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::sim::{Notification, World, large_above_eight, legacy, text};
+use super::sim::{Notification, World, large_above_eight, text};
 use crate::proto::monitor::{MonitorId, Target};
 use crate::proto::node::directory::*;
 use crate::test_env::seeds;
@@ -49,24 +49,22 @@ struct Run {
     mailboxes: Vec<(usize, NodeId, u64)>,
     is_cut: bool,
     frozen: BTreeSet<usize>,
-    /// Whether a third of the restarted nodes are legacy nodes.
-    is_mixed: bool,
 }
 
 impl Run {
     fn new(seed: u64) -> Self {
         let mut rng = fastrand::Rng::with_seed(seed);
-        Self::of(World::cluster(seed, rng.usize(3..=7)), false)
+        Self::of(World::cluster(seed, rng.usize(3..=7)))
     }
 
     /// Starts a cluster that is large or small, depending on the faults.
     fn with_changing_arbiters(seed: u64) -> Self {
         let mut rng = fastrand::Rng::with_seed(seed);
-        Self::of(World::sparse_cluster(seed, rng.usize(9..=13), large_above_eight), seed.is_multiple_of(3))
+        Self::of(World::sparse_cluster(seed, rng.usize(9..=13), large_above_eight))
     }
 
-    fn of(world: World, is_mixed: bool) -> Self {
-        Self { world, model: Model::default(), mailboxes: Vec::new(), is_cut: false, frozen: BTreeSet::new(), is_mixed }
+    fn of(world: World) -> Self {
+        Self { world, model: Model::default(), mailboxes: Vec::new(), is_cut: false, frozen: BTreeSet::new() }
     }
 
     fn pick<T: Clone>(&mut self, from: &[T]) -> Option<T> {
@@ -194,9 +192,6 @@ impl Run {
                 let Some(node) = self.pick(&gone) else { return };
                 let Some(contact) = self.pick(&self.running()) else { return };
                 let contact = self.world.name(contact);
-                if self.is_mixed {
-                    self.world.tune = if self.world.rng.u8(..3) == 0 { legacy } else { large_above_eight };
-                }
                 self.world.start_process(node, BootstrapPlan::Seeds(vec![contact]));
                 "restart"
             }

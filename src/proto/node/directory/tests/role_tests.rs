@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::sim::{self, TIMEOUT, World, large_above_eight, legacy, text};
+use super::sim::{self, TIMEOUT, World, large_above_eight, text};
 use crate::proto::node::directory::*;
 use crate::proto::registry::ClaimRequest;
 use crate::test_env::seeds;
@@ -237,24 +237,6 @@ fn large_cluster_without_seeds_gets_a_founder() {
     world.run_until("all are ready", 10, |world| world.all().all(|process| process.is_ready));
 }
 
-#[test]
-#[cfg_attr(not(feature = "_slow-tests"), ignore = "slow")]
-fn legacy_node_joins_through_a_node_that_stands_by() {
-    for seed in seeds(0..2) {
-        let mut world = large_cluster(seed, 20);
-        let standby = standbys(&world)[0];
-        world.tune = legacy;
-        let old = join_through(&mut world, standby);
-        world.run_until("the node is ready", 1, |world| world.process(old).is_ready);
-        assert_registers(&mut world, old, "orders");
-        world.run_for(secs(20));
-        assert!((7..=10).contains(&agreed_arbiters(&world, "")), "seed {seed}: {:?}", arbiters(&world));
-        world.stop(old);
-        world.run_for(secs(20));
-        assert_eq!(agreed_arbiters(&world, ""), 5, "seed {seed}");
-    }
-}
-
 /// A member has invented the nodes that are listed as arbiters, and the real ones have died.
 #[test]
 fn node_becomes_arbiter_if_no_listed_node_responds() {
@@ -313,7 +295,7 @@ struct Claim {
 }
 
 /// Changes the arbiters. No node is cut off, and no live node is declared dead.
-fn change_arbiters(world: &mut World, claimant: usize, is_mixed: bool) {
+fn change_arbiters(world: &mut World, claimant: usize) {
     let (mut arbiters, mut standbys) = (arbiters(world), standbys(world));
     for nodes in [&mut arbiters, &mut standbys] {
         nodes.retain(|node| *node != claimant && world.process(*node).is_ready);
@@ -323,16 +305,11 @@ fn change_arbiters(world: &mut World, claimant: usize, is_mixed: bool) {
     let count = world.rng.usize(1..=5);
     let ends = [World::kill, World::kill, World::crash, World::stop];
     let end = ends[world.rng.usize(..ends.len())];
-    match world.rng.u8(..8) {
+    match world.rng.u8(..7) {
         0..3 => arbiters.into_iter().take(count.min(spare)).for_each(|node| end(world, node)),
         3 => standbys.into_iter().take(count.min(spare)).for_each(|node| end(world, node)),
-        4 => {
-            arbiters.retain(|node| world.process(*node).is_legacy);
-            arbiters.into_iter().take(spare).for_each(|node| end(world, node));
-        }
         _ if running(world).len() < 12 => {
             for _ in 0..count {
-                world.tune = if is_mixed && world.rng.u8(..4) == 0 { legacy } else { large_above_eight };
                 let seeds = arbiters.iter().chain(&standbys).copied();
                 let seed = world.rng.choice(seeds.collect::<Vec<_>>()).unwrap_or(claimant);
                 join_through(world, seed);
@@ -366,7 +343,7 @@ fn claim_while_arbiters_change(seed: u64) {
         let (wait, length) = (world.latency.mul_f64(2.0 * world.rng.f64()), world.rng.u64(0..3_900));
         world.pause(first, wait, Duration::from_millis(length));
         world.run_for(wait + world.latency);
-        change_arbiters(&mut world, first, seed % 9 < 3);
+        change_arbiters(&mut world, first);
         for _ in 0..4 {
             let wait = Duration::from_millis(world.rng.u64(0..2_000));
             world.run_for(wait);

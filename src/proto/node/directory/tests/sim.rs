@@ -27,8 +27,6 @@ pub(super) struct Process {
     tracked: BTreeSet<u64>,
     last: u64,
     pub(super) is_ready: bool,
-    /// Whether the node behaves like a build without roles and announcements.
-    pub(super) is_legacy: bool,
     pub(super) done: BTreeMap<RequestId, Result<ClaimResult, RegistryError>>,
     pub(super) names: BTreeMap<Text, NameOwner>,
     pub(super) events: Vec<(Text, Option<MailboxId>, NameChangeReason)>,
@@ -172,11 +170,6 @@ pub(super) fn large_above_eight(setup: &mut DirectorySetup) {
     setup.registry.counts.small_cluster = 8;
 }
 
-/// Makes a node behave like a build without roles and announcements.
-pub(super) fn legacy(setup: &mut DirectorySetup) {
-    setup.registry.counts.small_cluster = usize::MAX;
-}
-
 impl World {
     pub(super) fn new(seed: u64) -> Self {
         let now = start_time();
@@ -256,7 +249,6 @@ impl World {
         let contacts = if let BootstrapPlan::Seeds(names) = &plan { names.clone() } else { Vec::new() };
         let mut setup = setup(plan);
         (self.tune)(&mut setup);
-        let is_legacy = setup.registry.counts.small_cluster == usize::MAX;
         let directory = Directory::new(id.clone(), setup, self.rng.u64(..), self.now);
         self.nodes[node] = Some(Process {
             id: id.clone(),
@@ -266,7 +258,6 @@ impl World {
             tracked: BTreeSet::new(),
             last: 0,
             is_ready: false,
-            is_legacy,
             done: BTreeMap::new(),
             names: BTreeMap::new(),
             events: Vec::new(),
@@ -688,7 +679,7 @@ impl World {
         self.handle(observer, Input::Live { node, may_be_arbiter: self.is_dialable(subject) });
     }
 
-    /// Connects a node to its neighbours on two rings, or a legacy node to a random member.
+    /// Connects a node to its neighbours on two rings.
     fn probe(&mut self, node: usize, id: NodeId) {
         if self.nodes[node].as_ref().is_none_or(|process| process.id != id) {
             return;
@@ -699,10 +690,6 @@ impl World {
         }
         if !self.process(node).directory.live.iter().eq(self.all().map(|process| &process.id)) {
             (0..self.nodes.len()).for_each(|subject| self.learn(node, subject));
-        }
-        if self.process(node).is_legacy {
-            let other = self.rng.usize(..self.nodes.len());
-            return self.schedule_connect(node, other, 5);
         }
         let (own, mut neighbours) = (rendezvous::weight(&id, "ring"), BTreeSet::new());
         let others = self.process(node).directory.live.iter();
@@ -749,7 +736,7 @@ impl World {
         if number(a, other).is_some() && number(a, other) == number(b, one) {
             return;
         }
-        let (ids, accepts_announcements) = ([a.id.clone(), b.id.clone()], !a.is_legacy && !b.is_legacy);
+        let ids = [a.id.clone(), b.id.clone()];
         // Report the unnoticed end of the previous session first.
         for (node, peer) in [(one, other), (other, one)] {
             self.end_session(node, peer, DisconnectReason::EndedByPeer);
@@ -766,10 +753,7 @@ impl World {
             process.sessions.insert(peer, (session, node_id.clone()));
             let is_known = process.directory.live.contains(&node_id);
             let source = IpAddr::from((peer as u32).to_be_bytes()).into();
-            self.handle(
-                node,
-                Input::SessionUp { peer: node_id.clone(), source, is_client: false, accepts_announcements },
-            );
+            self.handle(node, Input::SessionUp { peer: node_id.clone(), source, is_client: false });
             if !is_known {
                 self.handle(node, Input::Live { node: node_id.clone(), may_be_arbiter: self.is_dialable(peer) });
             }

@@ -1,30 +1,22 @@
-//! Operations of the sending side for shared credit.
+//! Operations of the sending side for credit and reports.
 
 use std::time::Instant;
 
-use super::balance::Balance;
-use super::{Credit, FlowSender, Output};
-use crate::wire::credit::{CreditGrant, MailboxLimits, ReadReport, Tier};
+use super::{FlowSender, Output};
+use crate::wire::credit::{CreditGrant, ReadReport, Tier};
 
 impl<T> FlowSender<T> {
-    /// Switches to shared credit, before the first message.
-    pub(crate) fn share_credit(&mut self, limits: MailboxLimits) {
-        self.commons.credit = Credit::Shared(Balance::new(limits, self.initial_window));
-        self.max_flows = self.max_flows.max(limits.flows as usize);
-    }
-
-    /// Gives shared credit to the waiting flows, and demands more for the rest.
+    /// Gives credit to the waiting flows, and demands more for the rest.
     pub(crate) fn settle(&mut self, outputs: &mut Vec<Output<T>>) {
         loop {
             while let Some(mailbox) = self.convoys.released.pop() {
                 self.send_waiting(mailbox, outputs);
             }
-            let Some(mailbox) = self.commons.credit.balance().and_then(Balance::next_mailbox) else { break };
+            let Some(mailbox) = self.commons.balance.next_mailbox() else { break };
             self.accept_waiting(mailbox, true, outputs);
         }
-        let Credit::Shared(balance) = &mut self.commons.credit else { return };
         for tier in Tier::ALL {
-            outputs.extend(balance.demand(tier).map(Output::DemandSharedCredit));
+            outputs.extend(self.commons.balance.demand(tier).map(Output::DemandCredit));
         }
         while let Some(mailbox) = self.commons.late.pop() {
             if let Some(flow) = self.flows.get(&mailbox)
@@ -36,9 +28,8 @@ impl<T> FlowSender<T> {
     }
 
     pub(crate) fn on_grant(&mut self, grant: CreditGrant, now: Instant, outputs: &mut Vec<Output<T>>) {
-        let Credit::Shared(balance) = &mut self.commons.credit else { return };
-        if balance.on_grant(grant, now) {
-            for mailbox in balance.mailboxes_in(grant.tier) {
+        if self.commons.balance.on_grant(grant, now) {
+            for mailbox in self.commons.balance.mailboxes_in(grant.tier) {
                 self.send_waiting(mailbox, outputs);
             }
         }
@@ -59,8 +50,8 @@ impl<T> FlowSender<T> {
         self.send_waiting(mailbox, outputs);
     }
 
-    /// Gives back idle shared credit, and returns the sum for the peer. A session without a connection keeps none.
+    /// Gives back idle credit, and returns the sum for the peer. A session without a connection keeps none.
     pub(crate) fn give_back(&mut self) -> Option<u64> {
-        self.commons.credit.balance_mut()?.give_back(self.commons.is_connected)
+        self.commons.balance.give_back(self.commons.is_connected)
     }
 }
