@@ -271,16 +271,15 @@ impl RelayConfig {
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum CongestionControl {
-    /// CUBIC that does not take random loss of up to 3 % for congestion, unless the path has a standing queue. This is the
-    /// default.
+    /// CUBIC that does not take random loss for congestion, unless the path has a standing queue. This is the default.
     ///
     /// It shares a congested path with TCP about equally at a round trip of 40 ms, and gets the smaller share at
     /// 150 ms. Behind a rate limit that drops packets without queueing them, it takes more than TCP. Choose
     /// [`Cubic`](Self::Cubic) if that matters.
     ///
     /// Most of the following figures come from a simulated network:
-    /// - **Random loss** of up to 3 % hardly slows a transfer of 100 Mbit/s at a round trip of 40 ms. Above 4 %, the
-    ///   rate falls quickly. At 1 Gbit/s and 150 ms, a loss of 1 % already costs more than half of the rate.
+    /// - **Random loss** of up to 5 % costs less than a tenth of the rate of a transfer of 100 Mbit/s at a round trip of
+    ///   40 ms. At 1 Gbit/s and 150 ms, a loss of 1 % already costs more than half of the rate.
     /// - **Reordered packets** add to the random loss only if they are late by more than 37.5 % of a round trip, or by
     ///   more than 128 packets.
     /// - **Jitter** of 5 ms hardly slows a transfer of 100 Mbit/s. At 1 Gbit/s it costs most of the rate, because

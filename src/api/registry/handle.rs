@@ -100,7 +100,8 @@ impl Registry {
     /// Returns the registry of another scope. The node must have joined the scope with
     /// [`NodeBuilder::scope`](crate::node::NodeBuilder::scope).
     ///
-    /// Only the nodes in a scope store its names.
+    /// Only the nodes in a scope store its names. In a cluster of more than 32 members, the first registration in a new
+    /// scope can take 7 s. The default timeout allows that, and a shorter one may not.
     ///
     /// # Errors
     /// Returns [`RegistryError::NotInScope`] if this node does not belong to the scope.
