@@ -114,7 +114,7 @@ async fn check_table(inputs: impl Iterator<Item = (u8, u8)>) {
             (1, 0x06..=0x09 | 0x3c | 0x4f | 0x54) | (3 | 5 | 8, 0x20..=0x26 | 0x28 | 0x2c | 0x2e..=0x38) => {
                 send(&trusted, &reference, stream, kind).await
             }
-            (1, 0x0b | 0x0c | 0x4a | 0x53) | (3, 0x2b) => None,
+            (1, 0x4a | 0x53) | (3, 0x2b) => None,
             (1, 0x4b..=0x4e | 0x50..=0x52) => VIOLATION,
             (1 | 3 | 5 | 8, _) if kind & SKIPPABLE != 0 => None,
             _ if stream & SKIPPABLE != 0 => None,
