@@ -417,8 +417,7 @@ mod tests {
 
     #[test]
     fn messages_stay_compatible() {
-        let shapes =
-            distribute::message::Shapes::new().method(FOLLOW).method(OLD_FOLLOW).message::<Request>().method(STATS);
+        let shapes = distribute::message::Shapes::new().method(FOLLOW).message::<Request>().method(STATS);
         shapes.check(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/shapes.txt")).unwrap();
     }
 }

@@ -152,11 +152,7 @@ mod tests {
 
     #[test]
     fn messages_of_guests_stay_compatible() {
-        for file in ["guest-shapes.txt", "guest-shapes-0.1.4.txt"] {
-            Shapes::new()
-                .method(super::method("a"))
-                .check(format!("{}/tests/{file}", env!("CARGO_MANIFEST_DIR")))
-                .unwrap();
-        }
+        let shapes = Shapes::new().method(super::method("a"));
+        shapes.check(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/guest-shapes.txt")).unwrap();
     }
 }

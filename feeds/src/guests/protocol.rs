@@ -230,6 +230,7 @@ mod tests {
     #[test]
     fn messages_of_guests_stay_compatible() {
         let shapes = Shapes::new().message::<Batch>().message::<Receipt>().method(subscribe("a")).method(CLOSE_TALLY);
+        let shapes = shapes.method(subscribe_2("a"));
         shapes.check(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/guest-shapes.txt")).unwrap();
     }
 }
