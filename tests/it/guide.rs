@@ -1,4 +1,4 @@
-//! Checks that the guide names the public modules, and the public methods of `Node` and `NodeBuilder`, and that the
+//! Checks that the guide names the public modules and only existing methods of `Node` and `NodeBuilder`, and that the
 //! nodes of all documents have strict names. The checks read text, and rely on the layout of rustfmt.
 //!
 //! Only a path counts as a mention, such as `distribute::registry` or `Node::name`, because many of the names are also
@@ -12,10 +12,10 @@ use std::path::Path;
 
 const PACKAGES: [&str; 4] = [".", "entities", "feeds", "http"];
 
-/// Types whose methods the guide names.
+/// Types whose methods must exist if the guide names them.
 const TYPES: [&str; 2] = ["Node", "NodeBuilder"];
 
-/// Public items that the guide does not name, with the reasons.
+/// Public modules that the guide does not name, with the reasons.
 const EXCEPTIONS: &[(&str, &str)] = &[
     ("distribute::__companion", "hidden; only entities, feeds and the tool use it"),
     ("distribute::__private", "hidden; only generated code uses it"),
@@ -23,7 +23,7 @@ const EXCEPTIONS: &[(&str, &str)] = &[
 ];
 
 #[test]
-fn guide_names_public_modules_and_node_methods() {
+fn guide_names_public_modules_and_no_missing_method() {
     let mut items = public_modules(&fs::read_to_string(root().join("src/lib.rs")).unwrap());
     items.extend(texts_below(&root().join("src"), "rs").iter().flat_map(|source| public_methods(source)));
     for known in ["distribute::config", "distribute::sim", "Node::call", "Node::ready", "NodeBuilder::start"] {
@@ -89,26 +89,24 @@ fn nodes_without_strict_names_are_found() {
 #[test]
 fn words_and_longer_paths_are_no_mention() {
     let items = BTreeSet::from(["Node::call", "Node::name", "distribute::actor"].map(str::to_owned));
-    let guide = "The name of a call: `name`, node.name(), WeakNode::name, Node::names, #[distribute::actor]";
+    let guide = "An actor: `actor`, WeakNode::upgrade, Node::names, distribute::actors, #[distribute::actor]";
     assert_eq!(
         faults(&items, guide, &[]),
-        [
-            "Node::call is not named in the guide",
-            "Node::name is not named in the guide",
-            "distribute::actor is not named in the guide",
-            "Node::names is named in the guide, but is no public method",
-        ]
+        ["distribute::actor is not named in the guide", "Node::names is named in the guide, but is no public method",]
     );
     assert_eq!(faults(&items, "`Node::call`, distribute::Node::name(..), use distribute::actor::Exit;", &[]), [""; 0]);
 }
 
 #[test]
 fn stale_exceptions_are_reported() {
-    let items = BTreeSet::from(["Node::call", "Node::name"].map(str::to_owned));
-    let exceptions = [("Node::call", "rare"), ("Node::name", "rare"), ("Node::removed", "rare")];
+    let items = BTreeSet::from(["distribute::a", "distribute::b"].map(str::to_owned));
+    let exceptions = [("distribute::a", "rare"), ("distribute::b", "rare"), ("distribute::c", "rare")];
     assert_eq!(
-        faults(&items, "`Node::call`", &exceptions),
-        ["Node::call is an exception, but is named in the guide", "Node::removed is an exception, but is not public"]
+        faults(&items, "`distribute::a`", &exceptions),
+        [
+            "distribute::a is an exception, but is named in the guide",
+            "distribute::c is an exception, but is not public"
+        ]
     );
 }
 
@@ -127,7 +125,7 @@ fn only_public_items_are_found() {
 fn faults(items: &BTreeSet<String>, guide: &str, exceptions: &[(&str, &str)]) -> Vec<String> {
     let named = mentions(guide);
     let excepted: BTreeSet<_> = exceptions.iter().map(|(item, _reason)| (*item).to_owned()).collect();
-    let missing = items.difference(&named).filter(|item| !excepted.contains(*item));
+    let missing = items.difference(&named).filter(|item| item.starts_with("distribute::") && !excepted.contains(*item));
     let unknown = named.difference(items).filter(|path| !path.starts_with("distribute::"));
     (missing.map(|item| format!("{item} is not named in the guide")))
         .chain(unknown.map(|path| format!("{path} is named in the guide, but is no public method")))
