@@ -13,7 +13,12 @@ disable "the next host resumes unfinished messages" queue/section/window/backlog
 disable "an unfinished message keeps its chunk" queue/section/space.rs 'self.pin_or_discard(Pinned { positions: chunk.positions(), size: chunk.items.size() as u64 })' \
     'self.state.obsolete.push(Series::Chunks.name(&self.key, chunk.positions().end - 1));
      self.pin_or_discard(Pinned { positions: chunk.positions(), size: chunk.items.size() as u64 })'
-disable "a worker keeps its jobs between calls" queue/worker/call.rs 'self.streams.is_old()' true
+disable "a worker keeps its jobs between calls" queue/worker/call.rs 'self.work().await' \
+    'let worked = self.work().await;
+     let positions = Vec::from_iter(self.jobs.announce().0.claims.iter().map(|claim| claim.run.position));
+     self.jobs.drop_handlers(&positions, DropCause::Revoked);
+     self.jobs.forget(positions);
+     worked'
 disable "a job needs room" queue/worker/jobs.rs 'room.permits.split(permits)' 'room.permits.split(0)'
 disable "a message forces a save" host/runner/saving.rs '!changes_timers && outgoing.is_empty()' '!changes_timers'
 disable "a message ends a deferral" host/runner.rs 'unsaved.outgoing.is_empty()' true

@@ -187,9 +187,8 @@ impl<T: Message> Consumer<T> {
     /// **It finds only the messages that the queue has.** A message that is still in an outbox runs, and so does one that a
     /// running job is just sending. Use the timer of an entity for reminders and recurring work that you need to withdraw.
     ///
-    /// A running handler is dropped when its worker is notified, and later messages of the key wait for that. A worker
-    /// of 0.1.3 lets it finish. The queue still remembers the [id](super::Sending::id) of a discarded message, so use a
-    /// new id if you send it again.
+    /// A running handler is dropped when its worker is notified, and later messages of the key wait for that. The queue
+    /// still remembers the [id](super::Sending::id) of a discarded message, so use a new id if you send it again.
     ///
     /// The host reads the backlog and the delayed messages of the key's [section](crate::queue#sections), so the time
     /// grows with them. If cancelled messages have left thousands of gaps in the backlog of a section, further ones
@@ -198,7 +197,7 @@ impl<T: Message> Consumer<T> {
     /// is shorter.
     ///
     /// # Errors
-    /// [`QueueError`], such as `Unsupported`. Some messages may be discarded then, so repeat the call. If a host or its store fails
+    /// [`QueueError`]. Some messages may be discarded then, so repeat the call. If a host or its store fails
     /// meanwhile, the number can be too low.
     ///
     /// # Cancel safety

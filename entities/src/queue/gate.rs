@@ -12,7 +12,7 @@ use tokio::time::Instant;
 
 use super::TARGET;
 use super::error::QueueError;
-use super::guest::{MALFORMED, Refusal, Submission, WITH_OPTIONS, method};
+use super::guest::{Refusal, Submission, WITH_OPTIONS, method};
 use super::item::{GUEST_PAGE_LEN, Item, Items, PAGE_SIZE};
 use super::name::{Queue, SectionKey};
 use super::protocol::{Command, Options, Reply, Source};
@@ -107,7 +107,7 @@ async fn pace(guest: &GuestCall, messages: usize, bytes: usize) -> Result<(), Re
 }
 
 fn malformed(guest: &GuestCall) -> String {
-    guest.refuse("value", &MALFORMED)
+    guest.refuse("value", &"the request is malformed or too large")
 }
 
 impl Handler {

@@ -20,10 +20,8 @@ use crate::key::Key;
 /// Number of concurrent requests. A gate runs 16 calls for each guest, and the application needs some of them.
 const MAX_REQUESTS: usize = 4;
 
-/// Follows the section in a request with options. A gate of 0.1.3 would ignore them, and refuses this as [`MALFORMED`].
+/// Follows the section in a request with options, as a guest of 0.1.6 sends it. A gate that would ignore options refuses it.
 pub(super) const WITH_OPTIONS: &str = "+";
-
-pub(super) const MALFORMED: &str = "the request is malformed or too large";
 
 pub(super) fn method(queue: &str) -> Method<Submission, Result<(), Refusal>> {
     Method::parse(format!("queue.{queue}.send")).expect("the name of a queue is valid and short")
@@ -124,9 +122,6 @@ pub(super) async fn send(
         let error = match call.timeout(timeout.saturating_sub(started.elapsed())).await {
             Ok(Ok(())) => return Ok(Reply::Done),
             Ok(Err(Refusal::Duplicate)) => return Ok(Reply::Duplicate),
-            Ok(Err(Refusal::Invalid(reason))) if submission.options.is_some() && reason.contains(MALFORMED) => {
-                QueueError::Unsupported
-            }
             Ok(Err(refusal)) => refusal.into_error(section.queue()),
             Err(error @ CallError::Disconnected(_)) if started.elapsed() < timeout => {
                 lost = Some(error.into());

@@ -38,8 +38,7 @@ impl<T> Job<T> {
 /// An error of a handler that decides on the next run. `?` converts any other error to an ordinary failed attempt.
 ///
 /// Return it as it is, or in a `Box<dyn Error + Send + Sync>`. Other errors can wrap that box, as long as they keep its
-/// [sources](Error::source). Only a conversion to a text loses the decision. A host of 0.1.3 counts each one as an
-/// ordinary attempt.
+/// [sources](Error::source). Only a conversion to a text loses the decision.
 ///
 /// ```rust
 /// use std::time::Duration;

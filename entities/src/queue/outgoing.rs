@@ -12,7 +12,7 @@ use crate::queue::stored::{Delay, DelayedItem, Millis, Reading, delay_millis, se
 use crate::queue::{Queue, QueueError};
 use crate::store::Record;
 
-/// Starts of the names of the records. An outbox of 0.1.3 finds only the first sort.
+/// Starts of the names of the records.
 pub(super) const PREFIX: &str = "outbox ";
 pub(super) const DELAYED_PREFIX: &str = "outbox-later ";
 

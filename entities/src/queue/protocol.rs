@@ -43,7 +43,7 @@ pub(super) struct Request {
     pub(super) command: Kept<Command>,
 }
 
-/// All commands are idempotent. A host of 0.1.3 cannot read the variants from `AppendWith` on.
+/// All commands are idempotent.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) enum Command {
     /// Accepts all items or none.
@@ -79,7 +79,7 @@ impl Command {
         matches!(self, Self::Append { source: Source::Handler | Source::Outbox { .. }, .. } | Self::Discard(_))
     }
 
-    /// Returns a command that each host can read, if the options allow it.
+    /// Returns a plain `Append` for the default options.
     pub(super) fn append(items: Items, source: Source, options: Options) -> Self {
         if options == Options::default() {
             Self::Append { items, source }
@@ -229,18 +229,13 @@ pub struct LetterPage {
     pub letters: Vec<LetterInfo>,
     /// The positions for the next request, without later messages. It is empty after the last page.
     pub rest: Range<u64>,
-    /// One for each letter. Hosts before 0.1.5 send none.
-    #[serde(default)]
+    /// One for each letter.
     pub(super) causes: Vec<Cause>,
 }
 
 impl LetterPage {
     pub fn into_letters(self) -> impl Iterator<Item = (LetterInfo, Cause)> {
-        let mut causes = self.causes.into_iter();
-        self.letters.into_iter().map(move |letter| {
-            let cause = causes.next().unwrap_or_else(|| Cause::of(&letter.error));
-            (letter, cause)
-        })
+        self.letters.into_iter().zip(self.causes)
     }
 }
 

@@ -9,7 +9,7 @@ use distribute::rpc::{RequestSender, ResponseStream};
 use distribute::{Effect, Node, NodeId};
 
 use super::name::SectionKey;
-use super::protocol::work::{Dialect, FromWorker, Open, ToWorker, WORK};
+use super::protocol::work::{FromWorker, Open, ToWorker, WORK};
 use super::protocol::{Command, Failure, REQUEST, Reply, Request};
 use super::{KIND, QueueError, QueueStats};
 use crate::client::{Client, RawCall, Sending};
@@ -31,14 +31,6 @@ pub(super) struct Streams {
     pub(super) requests: RequestSender<FromWorker>,
     pub(super) responses: ResponseStream<ToWorker>,
     pub(super) host: NodeId,
-    pub(super) dialect: Dialect,
-}
-
-impl Streams {
-    /// Returns whether the jobs end with the call.
-    pub(super) fn is_old(&self) -> bool {
-        self.dialect == Dialect::V0_1_3
-    }
 }
 
 /// Finds the sections for one node.
@@ -176,17 +168,16 @@ impl Requests {
             async move {
                 let (requests, mut responses) = call.await?;
                 let first = tokio::time::timeout(timeout, responses.next()).await;
-                let streams = |dialect| Some(Streams { requests, responses, host, dialect });
                 match first.map_err(|_| CallError::Timeout(timeout))?.transpose()? {
-                    Some(ToWorker::Welcome) => Ok(Ok(streams(Dialect::Current))),
-                    Some(ToWorker::Joined) => Ok(Ok(streams(Dialect::V0_1_4))),
-                    Some(ToWorker::Opened(opened)) => Ok(opened.map(|()| streams(Dialect::V0_1_3))),
-                    Some(ToWorker::NoConsumer) => Ok(Ok(None)),
+                    Some(ToWorker::Welcome) => Ok(Ok(Ok(Some(Streams { requests, responses, host })))),
+                    Some(ToWorker::NoConsumer) => Ok(Ok(Ok(None))),
+                    Some(ToWorker::Joined | ToWorker::Opened(Ok(()))) => Ok(Ok(Err(QueueError::Unsupported))),
+                    Some(ToWorker::Opened(Err(failure))) => Ok(Err(failure)),
                     _ => Err(unexpected_response()),
                 }
             }
         };
-        self.run(section, timeout, send).await
+        self.run(section, timeout, send).await?
     }
 
     async fn run<R, F>(

@@ -103,8 +103,7 @@ impl Sending {
     ///
     /// Delayed messages have a [limit](super::Queues::set_max_size) of their own, beyond which the send fails with
     /// [`QueueError::TooManyDelayed`]. An outbox then keeps its delayed messages until they fit or are due, and forwards
-    /// the others. If the host or the gate has version 0.1.3, the send fails with [`QueueError::Unsupported`], and an outbox
-    /// keeps the message as [refused](super::LocalOutbox::refused).
+    /// the others.
     pub fn delay(mut self, delay: Duration) -> Self {
         self.delay = delay;
         self
@@ -114,8 +113,8 @@ impl Sending {
     /// remembered ids.
     ///
     /// # Errors
-    /// The errors of a plain send, and [`QueueError::Unsupported`] if the host or the gate has 0.1.3. An outbox does not know the ids
-    /// of a queue, so it fails with [`QueueError::InvalidSetting`].
+    /// The errors of a plain send. An outbox does not know the ids of a queue, so it fails with
+    /// [`QueueError::InvalidSetting`].
     ///
     /// # Cancel safety
     /// If the future is dropped, the message may still be stored.

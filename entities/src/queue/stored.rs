@@ -11,8 +11,7 @@
 //! | in the kind of the sender: `outbox `, that key, and series, time, sequence, index and shard, each after a space | [`Item`] |
 //! | the same with `outbox-later ` | [`DelayedItem`] |
 //!
-//! Hosts and outboxes of 0.1.3 ignore and keep the annex and both sorts of delayed messages. Outboxes before 0.1.5 write
-//! no time, and their series is the epoch.
+//! Records of outboxes before 0.1.5 have no time, and their series is the epoch.
 //!
 //! Numbers in names are hexadecimal. A value is an `Envelope` without a shape, followed by the first 16 bytes of the SHA-256 of
 //! its name and that envelope. Fields are read by position, so each edit needs a new version of its type. Earlier releases
@@ -251,7 +250,7 @@ impl Dead {
 
 /// The data of a section for which its [`State`] has no fields. The newest annex applies.
 ///
-/// A full store or a host of 0.1.3 leaves it outdated, so no message may depend on it.
+/// A full store leaves it outdated, and a host of 0.1.3 may have done the same, so no message may depend on it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Message)]
 #[message(tag = "annex")]
 pub(super) struct Annex {

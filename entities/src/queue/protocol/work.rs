@@ -1,4 +1,4 @@
-//! Messages between workers and hosts. The first response of a call settles its [`Dialect`].
+//! Messages between workers and hosts.
 
 use distribute::rpc::RequestStream;
 use distribute::{Group, Message, Method, NodeId};
@@ -16,7 +16,7 @@ pub(in crate::queue) const WORK: Method<Open, ToWorker, RequestStream<FromWorker
 /// Any host accepts it, and passes it to the owner of the section.
 pub(in crate::queue) const REPORT: Method<Report, Verdict> = Method::new("distribute-queues.report");
 
-/// The hosts that accept claims. A host of 0.1.3 does not.
+/// Each host joins it. Otherwise a host of 0.1.6 would wait for the running jobs at each move of a section.
 pub(in crate::queue) const CLAIM_HOSTS: Group<()> = Group::new("distribute.queues.claims");
 
 /// Maximum length of the text of a handler's error, in bytes.
@@ -47,26 +47,17 @@ pub(in crate::queue) struct Open {
     pub(in crate::queue) consumer: String,
     pub(in crate::queue) max_attempts: Option<u32>,
     pub(in crate::queue) max_message_size: u64,
-    /// Time since the start of the worker. Workers of 0.1.3 lack it.
+    /// Time since the start of the worker. It is always present.
     pub(in crate::queue) age: Option<Millis>,
-    /// Whether the worker can read [`ToWorker::Welcome`].
+    /// Always true, because a host of 0.1.6 sends [`ToWorker::Welcome`] only then. A worker without it is refused.
     #[serde(default)]
     pub(in crate::queue) knows_welcome: bool,
-}
-
-/// The newest release whose messages both sides of a call can read.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(in crate::queue) enum Dialect {
-    /// Has no claims, so the jobs end with the call.
-    V0_1_3,
-    V0_1_4,
-    Current,
 }
 
 #[derive(Debug, Serialize, Deserialize, Message)]
 #[message(tag = "distribute.queues.to-worker")]
 pub(in crate::queue) enum ToWorker {
-    /// The first response if the call fails, or if one side has 0.1.3. The jobs then end with the call.
+    /// The only response if the call fails. Only an unsupported host sends `Ok`.
     Opened(Result<(), Failure>),
     /// The only response if the section lacks the consumer.
     NoConsumer,
@@ -76,7 +67,7 @@ pub(in crate::queue) enum ToWorker {
     Jobs(Vec<Run>, Items),
     /// The outcome of the job that ran alone is saved, so a crash no longer counts against it.
     Settled,
-    /// The first response if one side has 0.1.4.
+    /// The first response of an unsupported host.
     Joined,
     /// The outcomes before this heartbeat are saved.
     Saved { heartbeat: u64, has_marks: bool },
@@ -89,7 +80,7 @@ pub(in crate::queue) enum ToWorker {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(in crate::queue) enum Offer {
     UpTo(u32),
-    /// One message, beside which the worker runs no other.
+    /// One message, beside which the worker runs no other. A host offers it as `Suspect`.
     Alone,
     /// One message with at most this many crashes. The worker may accept it as `Alone`.
     Suspect(u8),
@@ -126,7 +117,7 @@ pub(in crate::queue) enum FromWorker {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(in crate::queue) enum Outcome {
     Done,
-    /// The form of `FailedWith` before 0.1.5.
+    /// The form of `FailedWith` in the [`Report`] of a worker of 0.1.6.
     Failed(String),
     Undecodable(String),
     FailedForGood(String),
@@ -150,7 +141,7 @@ impl Outcome {
 
     pub(in crate::queue) fn run_error(&self) -> Option<RunError> {
         let cause = match self {
-            Self::Failed(text) => Cause::of(text),
+            Self::Failed(_) => Cause::Error,
             Self::FailedWith(cause, _) => *cause,
             Self::Undecodable(_) => Cause::Undecodable,
             Self::FailedForGood(_) => Cause::Permanent,
@@ -159,27 +150,9 @@ impl Outcome {
         Some(RunError { cause, text: self.error()?.into() })
     }
 
-    /// Leaves an outcome that a host of 0.1.4 can read.
-    pub(in crate::queue) fn take_cause(&mut self) -> Option<Cause> {
-        let Self::FailedWith(cause, text) = self else { return None };
-        let cause = *cause;
-        *self = Self::Failed(std::mem::take(text));
-        Some(cause)
-    }
-
     pub(in crate::queue) fn restore_cause(&mut self, cause: Option<Cause>) {
         if let (Self::Failed(text), Some(cause)) = (&mut *self, cause) {
             *self = Self::FailedWith(cause, std::mem::take(text));
-        }
-    }
-
-    /// Returns the closest outcome that a host of 0.1.3 can read. It gets dropped jobs back at the end of the call.
-    pub(in crate::queue) fn for_old_host(self) -> Option<Self> {
-        match self {
-            Self::FailedForGood(error) => Some(Self::Failed(error)),
-            Self::Postponed(_) => Some(Self::Failed("the host is too old for `JobError::retry_after`".to_owned())),
-            Self::Dropped => None,
-            outcome => Some(outcome),
         }
     }
 
@@ -227,8 +200,7 @@ pub(in crate::queue) struct Report {
     /// Time since the worker's last contact with the section.
     pub(in crate::queue) absence: Millis,
     pub(in crate::queue) is_forwarded: bool,
-    /// The cause of each outcome. They are apart, because a host of any release may receive the report.
-    #[serde(default)]
+    /// The cause of each [`Outcome::Failed`], at the index of that outcome. Only a worker of 0.1.6 sends any.
     pub(in crate::queue) causes: Vec<Option<Cause>>,
 }
 

@@ -9,10 +9,10 @@ use std::ops::Range;
 use distribute::Bytes;
 
 use super::*;
-use crate::queue::Queue;
 use crate::queue::item::MessageId;
-use crate::queue::protocol::work::{FromWorker, Offer, Outcome, ToWorker};
+use crate::queue::protocol::work::{Announcement, Claim, FromWorker, Offer, Outcome, ToWorker};
 use crate::queue::stored::{Chunk, HoldId, Position, WorkerId, unseal};
+use crate::queue::{Cause, Queue};
 
 const WORKER: CallId = CallId(1);
 const DAY: Millis = 24 * 3600 * 1000;
@@ -33,6 +33,13 @@ fn items(key: &str, ids: Range<u64>, size: usize) -> Vec<Item> {
     ids.map(with_id).collect()
 }
 
+/// Returns the first announcement of a worker. Each call has another worker.
+fn announcement(call: CallId, claims: Vec<Claim>) -> Announcement {
+    let worker = WorkerId(MessageId::chosen("", &"call".into(), &call.0));
+    let node = serde_json::from_str(r#"{ "name": "worker@host", "generation": 1 }"#).unwrap();
+    Announcement { worker, node, call: 1, min_grace: 5000, claims }
+}
+
 impl Rig {
     fn new(max_attempts: Option<u32>) -> Self {
         let state = State { max_size: u64::MAX, ..State::default() };
@@ -48,8 +55,8 @@ impl Rig {
     }
 
     fn attach(&mut self, max_attempts: Option<u32>) {
-        let old_worker = Some(WorkerId(MessageId::random()));
-        self.window().attach(WORKER, Terms { max_attempts, page_size: usize::MAX, old_worker }, 0);
+        self.window().attach(WORKER, Terms { max_attempts, page_size: usize::MAX }, 0);
+        self.request(WORKER, FromWorker::Announce(Box::new(announcement(WORKER, Vec::new()))));
     }
 
     fn request(&mut self, call: CallId, request: FromWorker) {
@@ -159,10 +166,10 @@ fn attempts_back_off_from_a_second_to_five_minutes() {
         rig.append(&items("k", 0..2, 0), Source::Sender);
         rig.take();
         for seconds in [1, 2, 4, 8, 16, 32, 64, 128, 256].into_iter().chain([300; 10]) {
-            rig.finish(1, Outcome::Failed(String::new()));
+            rig.finish(1, Outcome::FailedWith(Cause::Error, String::new()));
             assert_eq!(rig.take_after(seconds * 1000), [1]);
         }
-        rig.finish(1, Outcome::Failed(String::new()));
+        rig.finish(1, Outcome::FailedWith(Cause::Error, String::new()));
         assert_eq!(rig.take(), next);
     }
 }

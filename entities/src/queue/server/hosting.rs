@@ -63,8 +63,6 @@ impl QueueHosting {
     /// Sets the time for which a draining host waits for the jobs of other nodes, after its own jobs. The default is 2 s.
     /// Keep it below [`Config::shutdown_timeout`](distribute::Config::shutdown_timeout). Longer jobs continue with the next host.
     /// The last host also waits for the workers that shut down with it, until the timeout of its own shutdown.
-    ///
-    /// While a worker or a host has 0.1.3, each move of a section waits this long, and longer jobs run again.
     pub fn move_timeout(mut self, timeout: Duration) -> Self {
         self.startup.settings.move_timeout = timeout.min(LONGEST);
         self

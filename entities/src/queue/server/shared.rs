@@ -8,13 +8,11 @@ use tokio::time::Instant;
 
 use crate::error::StoreError;
 use crate::lock;
-use crate::protocol::group;
 use crate::queue::clock::system_time;
 use crate::queue::name::SectionKey;
-use crate::queue::protocol::work::CLAIM_HOSTS;
 use crate::queue::section::{CallId, Section, Window};
 use crate::queue::stored::Millis;
-use crate::queue::{KIND, QueueStats, TARGET};
+use crate::queue::{QueueStats, TARGET};
 use crate::shards::Shards;
 
 pub(super) struct Shared {
@@ -101,11 +99,6 @@ impl Shared {
 
     pub(super) fn has_last_jobs(&self) -> bool {
         self.with(|section, _| section.windows.values().any(Window::has_last_jobs)) == Some(true)
-    }
-
-    /// A host that has just started also counts as one of 0.1.3.
-    pub(super) fn has_old_hosts(&self) -> bool {
-        self.host.node.upgrade().is_some_and(|node| node.groups().count(CLAIM_HOSTS) < node.groups().count(group(KIND)))
     }
 
     pub(super) fn next_call(&self) -> CallId {

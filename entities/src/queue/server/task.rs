@@ -182,11 +182,11 @@ impl Task {
             return false;
         }
         // The successor of a host that drains may be stopping too.
-        let may_lack_successor = !self.shared.host.takes_work() || self.shared.has_old_hosts();
+        let may_lack_successor = !self.shared.host.takes_work();
         self.with(|section, now| {
             section.windows.values_mut().for_each(Window::close);
-            let is_due = phase >= Phase::Stopped
-                || !section.windows.values().any(|window| window.delays_move(may_lack_successor));
+            let delays_move = may_lack_successor && section.windows.values().any(|window| window.running() > 0);
+            let is_due = phase >= Phase::Stopped || !delays_move;
             if is_due {
                 section.windows.values_mut().for_each(|window| window.hand_over(now));
             }

@@ -9,12 +9,13 @@ use tokio::time::Instant;
 
 use super::Server;
 use super::shared::Shared;
+use crate::protocol::Rejection;
 use crate::queue::cause::UNDECODABLE;
-use crate::queue::item::{Items, MessageId, PAGE_SIZE};
+use crate::queue::item::{Items, PAGE_SIZE};
 use crate::queue::protocol::work::{FromWorker, Open, Outcome, ToWorker};
 use crate::queue::protocol::{Command, Failure, Reply};
 use crate::queue::section::{CallId, Departure, Terms, Window};
-use crate::queue::stored::{Millis, WorkerId};
+use crate::queue::stored::Millis;
 
 pub(super) async fn serve(
     server: Arc<Server>,
@@ -22,16 +23,11 @@ pub(super) async fn serve(
     mut requests: RequestStream<FromWorker>,
     mut responses: StreamSender<ToWorker>,
 ) {
-    let first = match open.age {
-        Some(_) if open.knows_welcome => ToWorker::Welcome,
-        Some(_) => ToWorker::Joined,
-        None => ToWorker::Opened(Ok(())),
-    };
     let worker = match Attached::new(&server, open).await {
         Ok(worker) => worker,
         Err(refusal) => return drop(responses.send(refusal).await),
     };
-    if responses.send(first).await.is_err() {
+    if responses.send(ToWorker::Welcome).await.is_err() {
         return;
     }
     // The worker reads no responses while it waits for this node to read, so neither half may wait for the other.
@@ -59,14 +55,18 @@ struct Attached {
 impl Attached {
     /// Fails with the only response.
     async fn new(server: &Arc<Server>, open: Open) -> Result<Self, ToWorker> {
-        let Open { section, consumer, max_attempts, max_message_size, age, .. } = open;
+        let Open { section, consumer, max_attempts, max_message_size, age, knows_welcome } = open;
         let failed = |failure| ToWorker::Opened(Err(failure));
+        let Some(age) = age.filter(|_| knows_welcome) else {
+            let reason = "this worker is too old for the host of the queue; update it".to_owned();
+            return Err(failed(Failure::Rejected(Rejection::Refused { reason, is_permanent: true })));
+        };
         let arrived = Instant::now();
         let section = server.section(&section).map_err(failed)?;
         let loaded = section.ask(Arc::new(Command::Stats)).await.map_err(failed)?;
         let shared = section.shared;
         if !matches!(loaded, Reply::Stats(stats) if stats.consumers.contains_key(&consumer)) {
-            let age = age.ok_or(ToWorker::NoConsumer)?.saturating_add(arrived.elapsed().as_millis() as Millis);
+            let age = age.saturating_add(arrived.elapsed().as_millis() as Millis);
             let was_removed = shared.with(|section, now| section.was_removed_after(&consumer, now.saturating_sub(age)));
             return Err(if was_removed == Some(true) {
                 failed(Failure::ConsumerRemoved)
@@ -75,8 +75,7 @@ impl Attached {
             });
         }
         let page_size = (max_message_size / 2).min(PAGE_SIZE.min(shared.host.max_batch_size()) as u64) as usize;
-        let old_worker = age.is_none().then(|| WorkerId(MessageId::random()));
-        let terms = Terms { max_attempts, page_size, old_worker };
+        let terms = Terms { max_attempts, page_size };
         let worker = Self { id: shared.next_call(), shared, consumer, may_respond: Notify::new() };
         worker.with_window(|window, now| window.attach(worker.id, terms, now)).ok_or_else(|| failed(Failure::MOVED))?;
         worker.shared.has_work.notify_one();
@@ -179,5 +178,38 @@ impl Attached {
 impl Drop for Attached {
     fn drop(&mut self) {
         self.detach(Departure::Lost);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::assert_matches;
+
+    use super::*;
+    use crate::queue::name::SectionKey;
+    use crate::queue::protocol::work::WORK;
+    use crate::{MemoryStore, Queue, Queues};
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_worker_that_knows_the_welcome_is_accepted() {
+        let world = kit::World::new(1);
+        let node = world.cluster(1).await.remove(0);
+        let queues = Queues::new(&node);
+        queues.host(MemoryStore::new()).await.unwrap();
+        queues.consumer(Queue::<u64>::new("q"), "a").create().await.unwrap();
+        let first_response = async |age, knows_welcome| {
+            let section = SectionKey::parse("q/0").unwrap().key().clone();
+            let consumer = "a".to_owned();
+            let open = Open { section, consumer, max_attempts: None, max_message_size: 1 << 20, age, knows_welcome };
+            let (_requests, mut responses) = node.call_bidi_stream(node.name(), WORK, open).await.unwrap();
+            responses.next().await.unwrap().unwrap()
+        };
+        assert_matches!(first_response(Some(0), true).await, ToWorker::Welcome);
+        for age in [None, Some(0)] {
+            assert_matches!(
+                first_response(age, false).await,
+                ToWorker::Opened(Err(Failure::Rejected(Rejection::Refused { reason, .. }))) if reason.contains("too old")
+            );
+        }
     }
 }

@@ -42,8 +42,24 @@ pub(super) struct Dead {
 
 impl From<Dead> for super::Dead {
     fn from(Dead { item, position, time, attempts, error }: Dead) -> Self {
-        Self { item, position, time, attempts, cause: Cause::of(&error), error }
+        Self { item, position, time, attempts, cause: cause_of(&error), error }
     }
+}
+
+/// Version 1 has no cause, but the start of its error shows it.
+fn cause_of(error: &str) -> Cause {
+    // This is how tokio prints the panic of a task.
+    let after_task = error.strip_prefix("task ").map(|rest| rest.trim_start_matches(char::is_numeric));
+    if after_task.is_some_and(|rest| rest.starts_with(" panicked")) {
+        return Cause::Panic;
+    }
+    let starts = [
+        ("its worker or its host was lost while it ran alone", Cause::Crash),
+        ("the handler has not ended within", Cause::Timeout),
+        ("cannot decode the message", Cause::Undecodable),
+        ("failed for good", Cause::Permanent),
+    ];
+    starts.into_iter().find(|(start, _)| error.starts_with(start)).map_or(Cause::Error, |(_, cause)| cause)
 }
 
 #[cfg(test)]

@@ -13,7 +13,7 @@ use super::room::Room;
 use super::stage::{Stage, Stages};
 use crate::queue::TARGET;
 use crate::queue::item::Items;
-use crate::queue::protocol::work::{Dialect, FromWorker, MAX_OFFER, Offer, Run, ToWorker};
+use crate::queue::protocol::work::{FromWorker, MAX_OFFER, Offer, Run, ToWorker};
 use crate::queue::requests::Streams;
 use crate::{BoxFuture, lock};
 
@@ -72,11 +72,7 @@ impl<'a, 'b> Call<'a, 'b> {
 
     /// Succeeds when the worker has stopped.
     pub(super) async fn run(mut self) -> Result<(), Ended> {
-        let worked = self.work().await;
-        if self.streams.is_old() {
-            self.jobs.clear();
-        }
-        worked?;
+        self.work().await?;
         let Streams { requests, mut responses, .. } = self.streams;
         if requests.finish().is_ok() && self.stages.current != Stage::Ended {
             // The host ends the call when it has saved the outcomes.
@@ -93,14 +89,14 @@ impl<'a, 'b> Call<'a, 'b> {
                 self.jobs.settle();
             }
             if self.stages.current != Stage::Working && !self.jobs.are_running() {
-                if self.jobs.is_empty() || self.streams.is_old() || self.stages.current == Stage::Ended {
+                if self.jobs.is_empty() || self.stages.current == Stage::Ended {
                     return Ok(());
                 }
                 if !self.awaits_saved {
                     self.send_heartbeat().await?;
                 }
             }
-            let needs_ticks = !self.streams.is_old() && (self.room.is_some() || !self.jobs.is_empty());
+            let needs_ticks = self.room.is_some() || !self.jobs.is_empty();
             let may_take = self.room.is_none() && !self.is_alone;
             tokio::select! {
                 biased;
@@ -113,10 +109,6 @@ impl<'a, 'b> Call<'a, 'b> {
     }
 
     async fn announce(&mut self) -> Result<(), Ended> {
-        if self.streams.is_old() {
-            self.jobs.clear();
-            return Ok(());
-        }
         self.jobs.on_call_opened();
         self.jobs.min_grace = self.worker.min_grace + self.path_time();
         let (announcement, outcomes) = self.jobs.announce();
@@ -133,8 +125,7 @@ impl<'a, 'b> Call<'a, 'b> {
     }
 
     async fn report_stop(&mut self) -> Result<(), Ended> {
-        let is_finishing = matches!(self.stages.current, Stage::Draining(_)) && self.jobs.are_running();
-        if is_finishing && self.streams.dialect == Dialect::Current {
+        if matches!(self.stages.current, Stage::Draining(_)) && self.jobs.are_running() {
             self.send(FromWorker::Stopping).await?;
         }
         Ok(())
@@ -254,19 +245,7 @@ impl<'a, 'b> Call<'a, 'b> {
     }
 
     /// A request has at most one error, which keeps it small.
-    async fn send_outcomes(&mut self, mut outcomes: Outcomes) -> Result<(), Ended> {
-        if self.streams.dialect != Dialect::Current {
-            for (_, outcome) in &mut outcomes {
-                outcome.take_cause();
-            }
-        }
-        if self.streams.is_old() {
-            self.jobs.forget(outcomes.iter().map(|(position, _)| *position));
-            outcomes = outcomes
-                .into_iter()
-                .filter_map(|(position, outcome)| Some((position, outcome.for_old_host()?)))
-                .collect();
-        }
+    async fn send_outcomes(&mut self, outcomes: Outcomes) -> Result<(), Ended> {
         let mut request = Vec::new();
         let mut outcomes = outcomes.into_iter().peekable();
         while let Some((position, outcome)) = outcomes.next() {
@@ -277,7 +256,7 @@ impl<'a, 'b> Call<'a, 'b> {
                 self.send(FromWorker::Outcomes(std::mem::take(&mut request))).await?;
             }
         }
-        if self.outcomes_since_heartbeat >= HEARTBEAT_OUTCOMES && !self.streams.is_old() {
+        if self.outcomes_since_heartbeat >= HEARTBEAT_OUTCOMES {
             self.send_heartbeat().await?;
         }
         Ok(())

@@ -14,7 +14,7 @@ use tracing::Instrument;
 use super::{Handler, Worker};
 use crate::context::IN_JOB;
 use crate::error::explain;
-use crate::queue::cause::{self, Cause, PERMANENT, TIMEOUT, UNDECODABLE};
+use crate::queue::cause::{Cause, UNDECODABLE};
 use crate::queue::item::Item;
 use crate::queue::job::{Decided, Decision};
 use crate::queue::protocol::work::{Outcome, Run};
@@ -50,7 +50,7 @@ pub(super) async fn supervise(
         // The runtime stops.
         Ok(Err(error)) if error.is_cancelled() => Outcome::FailedWith(Cause::Error, error.to_string()),
         Ok(Err(panic)) => Outcome::FailedWith(Cause::Panic, panic.to_string()),
-        Err(_) => Outcome::FailedWith(Cause::Timeout, format!("{TIMEOUT} {limit:?}")),
+        Err(_) => Outcome::FailedWith(Cause::Timeout, format!("the handler has not ended within {limit:?}")),
     };
     running.finish();
     let outcome = outcome.shortened();
@@ -82,8 +82,8 @@ async fn handle(
     let Err(error) = work.instrument(span).await else { return Ok(Outcome::Done) };
     let Decided { text, decision } = Decided::of(&*error);
     Ok(match decision {
-        Some(Decision::Permanent) => Outcome::FailedForGood(format!("{PERMANENT}: {text}")),
+        Some(Decision::Permanent) => Outcome::FailedForGood(format!("failed for good: {text}")),
         Some(Decision::RetryAfter(delay)) => Outcome::Postponed(delay_millis(delay)),
-        None => Outcome::FailedWith(Cause::Error, cause::of_handler(text)),
+        None => Outcome::FailedWith(Cause::Error, text),
     })
 }

@@ -35,8 +35,6 @@ pub(super) enum DropCause {
     GraceEnded,
     #[error("the message was cancelled, or has another worker")]
     Revoked,
-    #[error("the call has ended, and the host is too old to continue its jobs")]
-    OldHost,
 }
 
 pub(super) type Outcomes = Vec<(Position, Outcome)>;
@@ -207,10 +205,6 @@ impl<'a> Jobs<'a> {
         outcomes
     }
 
-    pub(super) fn drop_all(&mut self, cause: DropCause) -> Outcomes {
-        self.drop_handlers(&Vec::from_iter(self.running.keys().copied()), cause)
-    }
-
     /// Drops the handlers of a worker that has no more time.
     pub(super) fn stop(&mut self) -> Outcomes {
         if self.are_running() && !self.worker.fatal_errors.is_closed() {
@@ -218,7 +212,7 @@ impl<'a> Jobs<'a> {
             let jobs = self.running.len();
             tracing::warn!(target: TARGET, queue, consumer = name, jobs, "jobs dropped at shutdown timeout");
         }
-        self.drop_all(DropCause::Stopped)
+        self.drop_handlers(&Vec::from_iter(self.running.keys().copied()), DropCause::Stopped)
     }
 
     /// Only a run with a mark gets a longer grace, because the next host knows no other. If the worker `is_cut_off` from a
@@ -238,12 +232,6 @@ impl<'a> Jobs<'a> {
         for position in positions {
             self.ended.remove(&position);
         }
-    }
-
-    /// Drops and forgets all jobs, which a host of 0.1.3 repeats.
-    pub(super) fn clear(&mut self) {
-        self.drop_all(DropCause::OldHost);
-        self.ended.clear();
     }
 
     /// Lets other jobs start, if the job that ran alone has ended.

@@ -118,7 +118,6 @@ impl Task<'_> {
         failed.truncate(MAX_REPORTED_FAILURES);
         let failures = failed.iter().map(|(position, _)| *position).collect();
         outcomes.append(&mut failed);
-        let causes = outcomes.iter_mut().map(|(_, outcome)| outcome.take_cause()).collect();
         let report = Report {
             section: self.section.key().clone(),
             consumer: self.worker.consumer.name.clone(),
@@ -126,7 +125,7 @@ impl Task<'_> {
             outcomes,
             absence: self.jobs.contact.elapsed().as_millis() as Millis,
             is_forwarded: false,
-            causes,
+            causes: Vec::new(),
         };
         let sent_at = Instant::now();
         let call = self.worker.node()?.call(host, REPORT, report).timeout(self.jobs.min_grace).into_future();

@@ -3,7 +3,7 @@
 use fastrand::Rng;
 
 use super::*;
-use crate::queue::protocol::work::{Announcement, Claim, Run};
+use crate::queue::protocol::work::Run;
 
 struct Search {
     rig: Rig,
@@ -30,7 +30,7 @@ impl Search {
         let all = [
             Outcome::Done,
             Outcome::FailedForGood(String::new()),
-            Outcome::Failed(String::new()),
+            Outcome::FailedWith(Cause::Error, String::new()),
             Outcome::Undecodable(String::new()),
             Outcome::Postponed(500),
             Outcome::Dropped,
@@ -85,9 +85,9 @@ impl Search {
         self.last_call += 1;
         let call = CallId(self.last_call);
         let now = self.rig.now;
-        let old_worker = (self.random.u8(..4) == 0).then(|| WorkerId(MessageId::random()));
-        self.rig.window().attach(call, Terms { max_attempts: None, page_size: usize::MAX, old_worker }, now);
-        if old_worker.is_none() {
+        self.rig.window().attach(call, Terms { max_attempts: None, page_size: usize::MAX }, now);
+        // Some calls omit their announcement.
+        if self.random.u8(..8) > 0 {
             let announcement = Box::new(self.announcement());
             self.rig.request(call, FromWorker::Announce(announcement));
         }

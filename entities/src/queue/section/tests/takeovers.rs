@@ -3,21 +3,16 @@
 use std::assert_matches;
 
 use super::*;
-use crate::queue::protocol::work::{Announcement, Claim, Run};
+use crate::queue::protocol::work::Run;
 
 const FIRST: CallId = CallId(2);
 const SECOND: CallId = CallId(3);
 
-fn announcement(call: CallId, claims: Vec<Claim>) -> Announcement {
-    let worker = WorkerId(MessageId::chosen("", &"".into(), &call.0));
-    let node = serde_json::from_str(r#"{ "name": "worker@host", "generation": 1 }"#).unwrap();
-    Announcement { worker, node, call: 1, min_grace: 5000, claims }
-}
-
 impl Rig {
-    /// Also returns the claim of its only message.
+    /// Has no worker, for which the next host would wait in any case. Also returns the claim of its only message.
     fn with_message() -> (Self, Claim) {
         let mut rig = Self::new(None);
+        rig.window().detach(WORKER, Departure::Orderly, 0);
         let items = items("k", 0..1, 0);
         rig.append(&items, Source::Sender);
         (rig, Claim { run: Run { position: 1, attempt: 1 }, id: items[0].id, age: 0, is_dropped: false })

@@ -14,8 +14,6 @@ pub(in crate::queue) struct Terms {
     pub(in crate::queue) max_attempts: Option<u32>,
     /// Maximum size of several jobs in one response, in bytes.
     pub(in crate::queue) page_size: usize,
-    /// An id for a worker of 0.1.3, which announces none.
-    pub(in crate::queue) old_worker: Option<WorkerId>,
 }
 
 #[derive(Default)]
@@ -120,7 +118,7 @@ impl Calls {
 
     pub(super) fn attach(&mut self, id: CallId, terms: Terms) {
         self.max_attempts = terms.max_attempts;
-        self.all.insert(id, Call { terms, worker: terms.old_worker, ..Call::default() });
+        self.all.insert(id, Call { terms, ..Call::default() });
     }
 
     /// Returns the worker, and the messages that it has taken but not received.
@@ -147,10 +145,7 @@ impl Calls {
     }
 
     pub(super) fn revoke(&mut self, id: CallId, position: Position) {
-        let call = self.call(id);
-        if call.terms.old_worker.is_none() {
-            call.revoked.push(position);
-        }
+        self.call(id).revoked.push(position);
     }
 
     pub(super) fn poll(&mut self, id: CallId, saved_changes: u64, has_marks: bool) -> Option<Next> {

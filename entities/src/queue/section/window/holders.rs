@@ -26,10 +26,8 @@ pub(super) struct Holders {
     changes: u64,
 }
 
-#[derive(Default)]
 struct Holder {
-    /// A worker of 0.1.3 has none. Its jobs end with its call.
-    node: Option<NodeId>,
+    node: NodeId,
     call: Option<CallId>,
     /// The number in its last announcement.
     last_call: u64,
@@ -40,6 +38,13 @@ struct Holder {
     jobs: BTreeMap<Position, Job>,
     /// The jobs whose next outcome has no effect.
     revoked: BTreeMap<Position, Revoked>,
+}
+
+impl Holder {
+    fn new(node: NodeId, grace: Grace) -> Self {
+        let (jobs, revoked) = Default::default();
+        Self { node, call: None, last_call: 0, listed_by: 0, grace, is_stopping: false, jobs, revoked }
+    }
 }
 
 #[derive(Clone, Copy)]
@@ -74,8 +79,7 @@ impl Holders {
     /// Takes the workers of the previous host, with the marked jobs whose messages are unfinished.
     pub(super) fn inherit(&mut self, stored: &[StoredHolder], is_unfinished: impl Fn(Position) -> bool) {
         for StoredHolder { id, node, min_grace, marks, cancelled } in stored {
-            let mut holder =
-                Holder { node: Some(node.clone()), grace: Grace::new(*min_grace, None), ..Holder::default() };
+            let mut holder = Holder::new(node.clone(), Grace::new(*min_grace, None));
             for &(position, started) in marks.iter().filter(|(position, _)| is_unfinished(*position)) {
                 holder.jobs.insert(position, Job { started, has_mark: true });
                 self.claimed.insert(position, Claimed { worker: *id, id: None, outcome: None });
@@ -92,7 +96,7 @@ impl Holders {
     pub(super) fn stored(&self) -> Vec<StoredHolder> {
         let mut stored = Vec::new();
         for (id, holder) in &self.all {
-            let Some(node) = holder.node.clone() else { continue };
+            let node = holder.node.clone();
             let marked = holder.jobs.iter().filter(|(_, job)| job.has_mark);
             let marks = marked.map(|(position, job)| (*position, job.started)).collect();
             let revoked = holder.revoked.iter();
@@ -130,14 +134,10 @@ impl Holders {
         self.all[&worker].listed_by
     }
 
-    pub(super) fn is_old(&self, worker: WorkerId) -> bool {
-        self.all[&worker].node.is_none()
-    }
-
     /// Returns the workers without a call.
     pub(super) fn absent(&self) -> impl Iterator<Item = (WorkerId, &NodeId)> {
         let absent = self.all.iter().filter(|(_, holder)| holder.call.is_none());
-        absent.filter_map(|(id, holder)| Some((*id, holder.node.as_ref()?)))
+        absent.map(|(id, holder)| (*id, &holder.node))
     }
 
     pub(super) fn grace(&mut self, worker: WorkerId) -> &mut Grace {
@@ -146,17 +146,18 @@ impl Holders {
 
     /// Takes an announcement without its claims. `changes` counts the changes of the window so far.
     pub(super) fn on_announced(&mut self, announcement: &Announcement, changes: u64, now: Millis) {
+        let grace = || Grace::new(announcement.min_grace, Some(now));
         let holder = self.all.entry(announcement.worker).or_insert_with(|| {
             self.changes += 1;
-            Holder { listed_by: changes + 1, ..Holder::default() }
+            Holder { listed_by: changes + 1, ..Holder::new(announcement.node.clone(), grace()) }
         });
-        holder.node = Some(announcement.node.clone());
+        holder.node = announcement.node.clone();
         holder.last_call = announcement.call;
-        holder.grace = Grace::new(announcement.min_grace, Some(now));
+        holder.grace = grace();
     }
 
     pub(super) fn on_call(&mut self, worker: WorkerId, call: CallId) {
-        let earlier = self.all.entry(worker).or_default().call.replace(call);
+        let earlier = self.holder(worker).call.replace(call);
         assert_eq!(earlier, None, "a worker has one call at a time");
     }
 
@@ -181,7 +182,7 @@ impl Holders {
         let holder = &self.all[&worker];
         let has_work = !holder.jobs.is_empty() || !holder.revoked.is_empty() || self.has_waiting_outcome(worker);
         if holder.call.is_none() && !has_work && !self.awaited.contains(&worker) {
-            self.changes += u64::from(holder.node.is_some());
+            self.changes += 1;
             self.all.remove(&worker);
         }
     }
@@ -207,10 +208,6 @@ impl Holders {
 
     pub(super) fn has_last_jobs(&self) -> bool {
         self.all.values().any(|holder| holder.is_stopping && !holder.jobs.is_empty())
-    }
-
-    pub(super) fn has_jobs_of_old_workers(&self) -> bool {
-        self.all.values().any(|holder| holder.node.is_none() && !holder.jobs.is_empty())
     }
 
     pub(super) fn add_job(&mut self, worker: WorkerId, position: Position, started: Millis) {
@@ -320,9 +317,6 @@ impl Holders {
     }
 
     pub(super) fn assert_invariants(&self) {
-        for holder in self.all.values() {
-            assert!(holder.call.is_some() || holder.node.is_some(), "a worker of 0.1.3 ends with its call");
-        }
         for (position, claimed) in &self.claimed {
             assert!(self.all.contains_key(&claimed.worker), "the next host waits for the worker of a claim");
             assert!(

@@ -28,11 +28,6 @@ impl Window {
         self.holders.has_last_jobs()
     }
 
-    /// Returns whether a move could repeat jobs. A successor is a host that accepts their claims.
-    pub(in crate::queue) fn delays_move(&self, may_lack_successor: bool) -> bool {
-        may_lack_successor && self.running() > 0 || self.holders.has_jobs_of_old_workers()
-    }
-
     pub(in crate::queue) fn take_repetitions(&mut self) -> BTreeMap<Repetition, u64> {
         self.retries.take_repetitions()
     }

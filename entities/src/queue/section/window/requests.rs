@@ -41,9 +41,6 @@ impl Window {
     pub(in crate::queue) fn attach(&mut self, id: CallId, terms: Terms, now: Millis) {
         tracing::debug!(target: TARGET, window = self.name, call = id.0, "worker connects");
         self.calls.attach(id, terms);
-        if let Some(worker) = terms.old_worker {
-            self.holders.on_call(worker, id);
-        }
         for position in self.places.take_dependent() {
             self.place(position, now);
         }
@@ -60,13 +57,11 @@ impl Window {
         }
         let Some(worker) = worker else { return };
         self.holders.on_call_ended(worker);
-        match (departure, self.holders.is_old(worker)) {
-            (Departure::Orderly, _) => self.end_jobs(worker, Repetition::Returned, |_| true, now),
-            (Departure::Suspended, true) => self.end_jobs(worker, Repetition::Suspended, |_| true, now),
-            (Departure::Lost, true) => self.end_jobs(worker, Repetition::Unresponsive, |_| true, now),
-            (Departure::Suspended, false) => self.holders.grace(worker).suspend(),
+        match departure {
+            Departure::Orderly => self.end_jobs(worker, Repetition::Returned, |_| true, now),
+            Departure::Suspended => self.holders.grace(worker).suspend(),
             // It keeps its jobs until `check_absent` takes them.
-            (Departure::Lost, false) => {}
+            Departure::Lost => {}
         }
         self.holders.forget_if_idle(worker);
     }
@@ -97,13 +92,11 @@ impl Window {
             if !self.calls.open_offer(id, is_suspect) {
                 continue;
             }
-            let is_old = self.calls.terms(id).old_worker.is_some();
             let count = MAX_OFFER.min(self.places.ordinary_len(id)) as u32;
             let Note { crashes, retry_at, .. } = self.retries.note(next);
             return Some(match is_suspect {
-                true if is_old => Offer::Alone,
                 true => Offer::Suspect(crashes),
-                false if is_old || retry_at == 0 => Offer::UpTo(count),
+                false if retry_at == 0 => Offer::UpTo(count),
                 false => Offer::Retries { count, waited: now.saturating_sub(retry_at) },
             });
         }

@@ -50,8 +50,6 @@ pub(in crate::queue) enum Repetition {
     Ended,
     #[error("the worker is unresponsive")]
     Unresponsive,
-    #[error("the worker is too old to keep its jobs through a move or a lost lease")]
-    Suspended,
 }
 
 impl Repetition {
@@ -338,7 +336,6 @@ pub(in crate::queue) enum HostCondition {
 }
 
 /// The time for which a worker without a call keeps its jobs. It is longer for older jobs; see [`grace`].
-#[derive(Default)]
 pub(super) struct Grace {
     /// The setting of the worker.
     min: Millis,
