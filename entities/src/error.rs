@@ -34,9 +34,7 @@ pub enum StoreError {
         supported: u64,
     },
     /// The store lacks this optional method of [`Store`](crate::store::Store). Effect: `NotDone`.
-    #[error(
-        "store lacks `{0}`; a wrapper must forward it, and a serving node needs version 0.1.2, or 0.1.3 for records"
-    )]
+    #[error("store lacks `{0}`; a wrapper must forward it")]
     Unsupported(String),
 }
 

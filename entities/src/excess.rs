@@ -4,8 +4,7 @@ use distribute::error::CallError;
 
 /// A call has failed because of a size.
 ///
-/// Programs and released hosts know these failures as `Refused` and `Aborted`, which have only a text. So that text is their
-/// encoding, and must not change. `distribute-http` 0.1.5 accepts this version and matches all variants, so add none.
+/// Hosts report these failures as `Refused` and `Aborted`, which have only a text. So that text is their encoding between nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[allow(missing_docs, reason = "it is hidden")]
 pub enum Excess {

@@ -30,8 +30,8 @@ pub struct Request<O> {
     pub(crate) arguments: Kept<O>,
 }
 
-/// Precedes the key in a *refresh*: a call with which a watch reads a kind with timers again. Hosts before 0.1.3 refuse such a
-/// long key. Another field would change the shape of all requests, and another method would bypass middleware.
+/// Precedes the key in a *refresh*: a call with which a watch reads a kind with timers again. No entity has such a long
+/// key. Another field would change the shape of all requests, and another method would bypass middleware.
 const REFRESH_MARK: [u8; MAX_KEY_LEN + 1] = [0; MAX_KEY_LEN + 1];
 
 pub(crate) fn refresh_of(key: &Key) -> Key {
@@ -122,8 +122,7 @@ pub(crate) fn table_method(kind: &str) -> TableMethod {
     Method::parse(format!("{GROUP_PREFIX}{kind}/table")).expect("kinds are checked at compile time").idempotent()
 }
 
-/// Tells a host that its store stops within this time. It responds when it has saved its deferred changes. Version 0.1.1
-/// lacks this method.
+/// Tells a host that its store stops within this time. It responds when it has saved its deferred changes.
 pub(crate) fn flush_method(kind: &str) -> Result<Method<Duration, ()>, ParseError> {
     Method::parse(format!("{GROUP_PREFIX}{kind}/flush"))
 }
@@ -137,18 +136,13 @@ pub(crate) struct NestedCall {
     pub(crate) delays_a_move: bool,
 }
 
-/// Returns whether the host will accept the next call of this node to the key. Version 0.1.1 lacks this method.
+/// Returns whether the host will accept the next call of this node to the key.
 pub(crate) fn admit_method(kind: &str) -> Method<NestedCall, bool> {
     Method::parse(format!("{GROUP_PREFIX}{kind}/admit")).expect("kinds are checked at compile time")
 }
 
-/// Streams one item at its start, and one after each write of a key. It ends when the host stops serving the shard.
-/// Version 0.1.1 lacks this method.
-pub(crate) fn changes_method(kind: &str) -> Method<String, ()> {
-    Method::parse(format!("{GROUP_PREFIX}{kind}/changes")).expect("kinds are checked at compile time")
-}
-
-/// Like [`changes_method`], with the promise that the stream also ends with the lease. Version 0.1.2 lacks this method.
+/// Streams one item at its start, and one after each write of a key. It ends when the host stops serving the shard, and
+/// with the lease.
 pub(crate) fn follow_method(kind: &str) -> Method<String, ()> {
     Method::parse(format!("{GROUP_PREFIX}{kind}/follow")).expect("kinds are checked at compile time")
 }

@@ -130,19 +130,17 @@ pub struct HostStats {
     pub store_error: Option<String>,
     /// The key and the reason of the last activation that has failed.
     pub activation_error: Option<String>,
-    /// Keys in the shards of this host whose last activation could not read the stored state, counted up to 1,000. Hosts of
-    /// version 0.1.1 report `None`.
+    /// Keys in the shards of this host whose last activation could not read the stored state, counted up to 1,000.
     pub unreadable: Option<u64>,
     /// All hosts that had a row at the last read of the store, including this one.
     pub hosts: Vec<ListedHost>,
     /// Shards without an owner at that read.
     pub unowned_shards: u64,
-    /// Hosts of this kind and cluster that use another store. They serve the same keys, so the data is split. Hosts of
-    /// version 0.1.1 report `None`.
+    /// Hosts of this kind and cluster that use another store. They serve the same keys, so the data is split.
     pub other_stores: Option<Vec<NodeId>>,
     /// Present if the kind has timers.
     pub timers: Option<TimerStats>,
-    /// Messages of the entities that are not in their queues yet. Hosts before version 0.1.3 report `None`.
+    /// Messages of the entities that are not in their queues yet.
     pub outbox: Option<OutboxStats>,
 }
 

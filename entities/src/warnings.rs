@@ -40,7 +40,7 @@ pub(crate) fn warn_of_unchecked_saves(store: &str) {
         target: TARGET,
         store,
         risk = "after a restore or a failover of the database, an entity may overwrite state that it has not loaded",
-        remedy = "implement or forward `Store::save_checked`; a served store needs version 0.1.2 or later",
+        remedy = "implement or forward `Store::save_checked`",
         "store saves without a check for conflicts"
     );
 }

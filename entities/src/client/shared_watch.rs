@@ -1,7 +1,7 @@
 //! The task that equal watches of one node share.
 //!
 //! It subscribes to the changes of a key, and calls the method after each one. Calls are linearizable, so their results are
-//! saved and in order, also across hosts. Without a subscription, such as on a host of version 0.1.1, it polls.
+//! saved and in order, also across hosts. Without a subscription, it polls.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, Weak};
@@ -11,7 +11,7 @@ use distribute::__companion::{Backoff, BackoffPolicy};
 use distribute::error::{CallError, SendError};
 use distribute::message::Envelope;
 use distribute::node::WeakNode;
-use distribute::{Bytes, Effect, Method, Node, NodeId};
+use distribute::{Bytes, Effect, Node, NodeId};
 use tokio::sync::{Notify, oneshot, watch};
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep, timeout};
@@ -277,17 +277,11 @@ impl Task {
 
     async fn follow_owner(&self, backoff: &mut Backoff) -> Result<(), CallError> {
         let Ok(host) = self.owner() else { return Ok(()) };
-        let mut on_change = || {
+        self.follow(&host, || {
             self.demand.needs_call.notify_one();
             backoff.reset();
-        };
-        let kind = self.client.router.kind;
-        match self.follow(&host, protocol::follow_method(kind), MAX_SILENCE, &mut on_change).await {
-            Err(CallError::NoSuchMethod(_)) => {
-                self.follow(&host, protocol::changes_method(kind), Duration::ZERO, &mut on_change).await
-            }
-            end => end,
-        }
+        })
+        .await
     }
 
     fn owner(&self) -> Result<NodeId, Obstacle> {
@@ -295,22 +289,17 @@ impl Task {
     }
 
     /// Reads the changes while a host is the working owner. A paused one cannot end its streams, so the table is fetched
-    /// after `max_silence` without a packet.
-    async fn follow(
-        &self,
-        host: &NodeId,
-        method: Method<String, ()>,
-        max_silence: Duration,
-        on_change: &mut impl FnMut(),
-    ) -> Result<(), CallError> {
+    /// after [`MAX_SILENCE`] without a packet.
+    async fn follow(&self, host: &NodeId, mut on_change: impl FnMut()) -> Result<(), CallError> {
         let Client { router, key } = &self.client;
+        let method = protocol::follow_method(router.kind);
         let call = router.node.upgrade().ok_or(SHUTDOWN)?.call_stream(host, method, key.to_string());
         let mut changes = call.idle_timeout(None).timeout(INTERVAL + router.path_time()).await?;
         loop {
             match timeout(INTERVAL, changes.next()).await {
                 Ok(Some(change)) => change.map(|()| on_change())?,
                 Ok(None) => return Ok(()),
-                Err(_) if router.is_responsive(host, max_silence + router.path_time().min(max_silence)) => {}
+                Err(_) if router.is_responsive(host, MAX_SILENCE + router.path_time().min(MAX_SILENCE)) => {}
                 Err(_) if self.owner().is_ok() => {}
                 Err(_) => return Ok(()),
             }

@@ -155,20 +155,10 @@ fn decode<R: Sendable>(result: &Envelope, node: &Node) -> Result<R, CallError> {
 
 impl<R: Sendable> Source for EntityCall<R> {
     fn read(&self, timeout: Duration, is_first: bool) -> CallFuture<Envelope> {
-        let start = |is_refresh| {
-            let options = Options { timeout, retry: None, is_idempotent: true, is_refresh };
-            (self.start)(self.client.clone(), self.arguments.clone(), options)
-        };
         let is_refresh = !is_first && self.view.as_ref().is_some_and(|view| view.has_timers);
-        let call = start(is_refresh);
-        let for_older_host = is_refresh.then(|| start(false));
-        Box::pin(async move {
-            let output = match (call.await, for_older_host) {
-                (Err(CallError::Refused { is_permanent: true, .. }), Some(call)) => call.await?,
-                (result, _) => result?,
-            };
-            Ok(Envelope::new(&Shared(output)).map_err(SendError::from)?)
-        })
+        let options = Options { timeout, retry: None, is_idempotent: true, is_refresh };
+        let call = (self.start)(self.client.clone(), self.arguments.clone(), options);
+        Box::pin(async move { Ok(Envelope::new(&Shared(call.await?)).map_err(SendError::from)?) })
     }
 
     fn is_equal(&self, one: &Envelope, other: &Envelope, node: &Node) -> bool {

@@ -361,7 +361,6 @@ impl Methods<'_, '_> {
         self.served.add(node.handle(method, move |stops_within| host.clone().flush(stops_within)));
         let host = self.host.clone();
         let handler = move |key: String, stream| host.clone().stream_changes(key.into(), stream);
-        self.served.add(node.handle_stream(protocol::changes_method(kind), handler.clone()));
         self.served.add(node.handle_stream(protocol::follow_method(kind), handler));
         if node.config().inspection {
             let host = self.host.clone();

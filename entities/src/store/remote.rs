@@ -1,29 +1,27 @@
 //! A store that one node serves to the others.
 
 use std::future::pending;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use distribute::__companion::{Phase, add_duty, max_message_size, runtime, serve_until_drained};
 use distribute::error::{CallError, RegistryError, SendError};
-use distribute::membership::Membership;
 use distribute::node::WeakNode;
 use distribute::rpc::{Call, ServiceHandle};
-use distribute::{Bytes, Node, NodeId, NodeName};
+use distribute::{Bytes, Node, NodeName};
 use tokio::sync::oneshot;
 
-use super::checked::{WRITE_OVERHEAD, has_timers, outcomes, without_checks};
+use super::checked::WRITE_OVERHEAD;
 use super::operations::boxed_operations;
 use super::users::Users;
 use super::{
     Change, CheckedWrite, Checkpoint, DynStore, KeyScan, Record, RecordRemoval, RecordScan, RecordWrite, Row,
-    SaveOutcome, Store, TimedState, TimerScan, Write, unsupported,
+    SaveOutcome, Store, TimedState, TimerScan, Write,
 };
+use crate::BoxFuture;
 use crate::error::{StoreError, explain};
 use crate::key::{Key, MAX_KIND_LEN};
-use crate::warnings::warn_of_unchecked_saves;
-use crate::{BoxFuture, lock};
 
 /// Time limit for one operation. Hosts have shorter ones.
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -122,12 +120,9 @@ impl Served for Server {
 pub struct RemoteStore {
     client: ServedClient,
     server: NodeName,
-    membership: Membership,
     node: WeakNode,
     /// Limit for both directions at the last response.
     max_message_size: Arc<AtomicUsize>,
-    /// A generation of the server that lacks `save_checked`, because it has version 0.1.1.
-    unchecked_server: Arc<Mutex<Option<NodeId>>>,
 }
 
 impl RemoteStore {
@@ -180,10 +175,8 @@ impl RemoteStore {
         Self {
             client: ServedClient::new(node, server),
             server: server.clone(),
-            membership: node.membership(),
             node: node.downgrade(),
             max_message_size: Arc::new(node.config().max_message_size.into()),
-            unchecked_server: Arc::default(),
         }
     }
 
@@ -206,11 +199,9 @@ impl RemoteStore {
     /// Makes a call for `len` items, and for fewer if the response is too large.
     async fn call_for_some<Q: Send + 'static, T: Send + 'static>(
         &self,
-        kind: &str,
         mut len: usize,
         call: impl Fn(usize) -> Call<Q, Result<T, StoreError>>,
     ) -> Result<T, StoreError> {
-        let mut has_started = false;
         loop {
             match call(len).timeout(TIMEOUT).await {
                 Err(CallError::ResponseTooLarge | CallError::NotSent(SendError::TooLarge { .. })) if len > 1 => {
@@ -218,12 +209,6 @@ impl RemoteStore {
                 }
                 Err(CallError::ResponseTooLarge) => {
                     return Err(StoreError::Denied("the state is larger than `max_message_size`".to_owned()));
-                }
-                Err(CallError::NoSuchMethod(method)) if has_started => return Err(unsupported(&method)),
-                // A server that has just started may have had no methods at all.
-                Err(CallError::NoSuchMethod(_)) => {
-                    self.save(kind, &[]).await?;
-                    has_started = true;
                 }
                 result => return self.on_result(result),
             }
@@ -259,38 +244,38 @@ impl RemoteStore {
     }
 
     async fn load(&self, kind: &str, keys: &[Key]) -> Result<Vec<Option<Bytes>>, StoreError> {
-        self.call_for_some(kind, keys.len(), |len| self.client.load(kind.to_owned(), keys[..len].to_vec())).await
+        self.call_for_some(keys.len(), |len| self.client.load(kind.to_owned(), keys[..len].to_vec())).await
     }
 
     async fn load_timed(&self, kind: &str, keys: &[Key]) -> Result<Vec<TimedState>, StoreError> {
-        self.call_for_some(kind, keys.len(), |len| self.client.load_timed(kind.to_owned(), keys[..len].to_vec())).await
+        self.call_for_some(keys.len(), |len| self.client.load_timed(kind.to_owned(), keys[..len].to_vec())).await
     }
 
     async fn scan_timers(&self, kind: &str, scan: &TimerScan) -> Result<Vec<(u64, Key)>, StoreError> {
         let call = |len| self.client.scan_timers(kind.to_owned(), TimerScan { limit: len as u16, ..scan.clone() });
-        self.call_for_some(kind, scan.limit.into(), call).await
+        self.call_for_some(scan.limit.into(), call).await
     }
 
     async fn scan_keys(&self, kind: &str, scan: &KeyScan) -> Result<Vec<Key>, StoreError> {
         let call = |len| self.client.scan_keys(kind.to_owned(), KeyScan { limit: len as u16, ..scan.clone() });
-        self.call_for_some(kind, scan.limit.into(), call).await
+        self.call_for_some(scan.limit.into(), call).await
     }
 
     async fn remove_tombstones(&self, kind: &str, scan: &KeyScan) -> Result<Option<Key>, StoreError> {
-        self.call_for_some(kind, 1, |_| self.client.remove_tombstones(kind.to_owned(), scan.clone())).await
+        self.call(self.client.remove_tombstones(kind.to_owned(), scan.clone())).await
     }
 
     async fn save_with_records(&self, kind: &str, writes: &[RecordWrite]) -> Result<Vec<SaveOutcome>, StoreError> {
-        self.call_for_some(kind, 1, |_| self.client.save_with_records(kind.to_owned(), writes.to_vec())).await
+        self.call(self.client.save_with_records(kind.to_owned(), writes.to_vec())).await
     }
 
     async fn scan_records(&self, kind: &str, scan: &RecordScan) -> Result<Vec<Record>, StoreError> {
         let call = |len| self.client.scan_records(kind.to_owned(), RecordScan { limit: len as u16, ..scan.clone() });
-        self.call_for_some(kind, scan.limit.into(), call).await
+        self.call_for_some(scan.limit.into(), call).await
     }
 
     async fn remove_records(&self, kind: &str, removals: &[RecordRemoval]) -> Result<Vec<bool>, StoreError> {
-        self.call_for_some(kind, 1, |_| self.client.remove_records(kind.to_owned(), removals.to_vec())).await
+        self.call(self.client.remove_records(kind.to_owned(), removals.to_vec())).await
     }
 
     async fn save(&self, kind: &str, writes: &[Write]) -> Result<Vec<bool>, StoreError> {
@@ -298,17 +283,6 @@ impl RemoteStore {
     }
 
     async fn save_checked(&self, kind: &str, writes: &[CheckedWrite]) -> Result<Vec<SaveOutcome>, StoreError> {
-        let generation = self.membership.member(&self.server).map(|member| member.id);
-        if generation.is_none() || *lock(&self.unchecked_server) != generation {
-            match self.call_for_some(kind, 1, |_| self.client.save_checked(kind.to_owned(), writes.to_vec())).await {
-                Err(StoreError::Unsupported(_)) => *lock(&self.unchecked_server) = generation,
-                result => return result,
-            }
-        }
-        if has_timers(writes) {
-            return Err(unsupported("save_checked"));
-        }
-        warn_of_unchecked_saves(self.server.as_str());
-        self.save(kind, &without_checks(writes)).await.map(outcomes)
+        self.call(self.client.save_checked(kind.to_owned(), writes.to_vec())).await
     }
 }

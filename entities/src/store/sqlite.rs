@@ -85,9 +85,8 @@ pub(super) const FORMAT_TABLE: &str = "
 /// `default-features = false, features = ["postgres", "aws-lc-rs"]`.
 ///
 /// **SQLite before 3.51.3 can lose commits if two processes write**, and sqlx 0.8 selects such a version. The store
-/// then logs a warning, and protects itself by locking the file `rooms.db-lock` for each write. Other programs, builds
-/// with a later SQLite, and versions of this crate before 0.1.3 do not take that lock, so they must not write to the
-/// same store.
+/// then logs a warning, and protects itself by locking the file `rooms.db-lock` for each write. Other programs, and
+/// builds with a later SQLite, do not take that lock, so they must not write to the same store.
 #[derive(Clone, Debug)]
 pub struct SqliteStore {
     files: Arc<Files>,

@@ -192,7 +192,7 @@ pub(super) const REMOVE_RECORDS: &str = "
     SELECT at FROM passed";
 
 /// Each statement has only one cheap plan, even without statistics: the index by kind has expressions that only
-/// [`TIMERS_OF_KIND`] uses. Hosts of version 0.1.2 need the index by time.
+/// [`TIMERS_OF_KIND`] uses. [`TIMERS`] uses the index by time, until a table has the other one.
 pub(super) const TIMER_TABLE: &str = r#"DO $$ BEGIN
     PERFORM pg_advisory_xact_lock(7235442280523134005);
     PERFORM set_config('search_path', relnamespace::regnamespace::text, true)

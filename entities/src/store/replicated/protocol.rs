@@ -12,14 +12,14 @@ use crate::store::voters::status::Space;
 pub(super) const EXECUTE: Method<Request, Result<Response, Rejection>> = Method::new("distribute.store.execute");
 pub(super) const RAFT: Method<RaftRequest, Result<RaftResponse, Rejection>> = Method::new("distribute.store.raft");
 
-/// Sends a part of a large entry. Voters of 0.1.5 lack this method.
+/// Sends a part of a large entry.
 pub(super) const PART: Method<PartRequest, Result<PartResponse, Rejection>> = Method::new("distribute.store.part");
 
 /// Streams the bytes of a snapshot. The response has the vote of the receiver. If that is higher, it may not have installed them.
 pub(super) const SNAPSHOT: Method<SnapshotRequest, Result<Vote, Rejection>, RequestStream<Bytes>> =
     Method::new("distribute.store.snapshot");
 
-/// Returns the offset at which an interrupted snapshot can continue. Voters of 0.1.5 lack this method.
+/// Returns the offset at which an interrupted snapshot can continue.
 pub(super) const SNAPSHOT_OFFSET: Method<SnapshotRequest, Option<u64>> =
     Method::new("distribute.store.snapshot-offset");
 
@@ -148,11 +148,9 @@ pub(super) enum PartResponse {
 pub(super) struct SnapshotRequest {
     pub(super) recipient: Recipient,
     pub(super) vote: Vote,
-    /// A random number for the sender's copy of the state. Voters of 0.1.5 neither send nor read the following fields.
-    #[serde(default)]
+    /// A random number for the sender's copy of the state. It is always present.
     pub(super) id: Option<u64>,
     /// Position of the stream's first byte in that copy. It is zero, or the result of [`SNAPSHOT_OFFSET`].
-    #[serde(default)]
     pub(super) offset: u64,
 }
 

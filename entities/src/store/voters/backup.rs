@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::error::StoreError;
 
-/// Streams a backup. Only voters with `Config::management` serve it, and none of 0.1.5.
+/// Streams a backup. Only voters with `Config::management` serve it.
 pub const BACKUP: Method<(), BackupItem> = Method::new("distribute.store.backup");
 
 /// Time between two items while the voter prepares the backup.

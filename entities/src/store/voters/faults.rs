@@ -132,7 +132,7 @@ fn of_member(store: StoreId, id: VoterId, name: &NodeName, statuses: &Statuses, 
             Some(format!("{name} is full; a voter needs {} MiB of free space on its disk", MIN_FREE_SIZE >> 20))
         }
         Some(voter) if voter.is_stalled => Some(format!("the disk of {name} is stalled or installs a snapshot")),
-        Some(voter) if voter.is_leaving() => {
+        Some(voter) if voter.is_stopping => {
             Some(format!("{name} is drained or stops; keep the others running until it is back"))
         }
         Some(voter) if expected.is_met_by(voter) => None,

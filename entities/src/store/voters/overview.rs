@@ -20,7 +20,6 @@ pub struct VoterInfo {
     pub role: Role,
     /// The applied entries of the foremost voter that this one lacks.
     pub behind: Option<u64>,
-    /// Voters of 0.1.5 report neither this size nor the next one.
     pub state_size: Option<u64>,
     pub log_size: Option<u64>,
     pub free_size: Option<u64>,
@@ -78,7 +77,7 @@ impl Overview {
     /// Returns whether a quorum runs without the voters that are leaving.
     pub fn keeps_quorum(&self) -> bool {
         let Some((store, members)) = self.members() else { return false };
-        members.has_quorum(|id| self.0.running(store, members, id).is_some_and(|voter| !voter.is_leaving()))
+        members.has_quorum(|id| self.0.running(store, members, id).is_some_and(|voter| !voter.is_stopping))
     }
 
     pub fn has_quorum(&self) -> bool {
@@ -165,7 +164,7 @@ impl Overview {
         let store = self.0.get(node)?.report.content.store()?;
         let VoterStatus { members, .. } = self.0.foremost(store)?;
         let running = |id| self.0.running(store, members, id);
-        let stays = |id| running(id).is_some_and(|voter| !voter.is_leaving());
+        let stays = |id| running(id).is_some_and(|voter| !voter.is_stopping);
         let is_fit = |id| running(id).is_some_and(|voter| voter.is_fit);
         let is_needed = members.voting().any(|(id, name)| name == node && stays(id))
             && !members.has_quorum(|id| is_fit(id) && members.nodes.get(&id) != Some(node));

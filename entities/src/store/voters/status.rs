@@ -89,26 +89,17 @@ pub(crate) struct VoterStatus {
     pub(crate) snapshot_failure: Option<(VoterId, String)>,
     /// Whether the node should lead: it does not stop, and its disk is neither stalled nor full.
     pub(crate) is_fit: bool,
-    /// The last entry of the log. Voters of 0.1.5 send none of the following fields.
-    #[serde(default)]
+    /// The last entry of the log.
     pub(crate) appended: Option<u64>,
-    #[serde(default)]
     pub(crate) run: Option<Run>,
     /// The other members that have returned with an older file.
-    #[serde(default)]
     pub(crate) reverted: BTreeSet<VoterId>,
-    #[serde(default)]
+    /// Whether the node drains or shuts down.
     pub(crate) is_stopping: bool,
-    #[serde(default)]
     pub(crate) sizes: Option<Sizes>,
 }
 
 impl VoterStatus {
-    /// Returns whether the node drains or shuts down. A voter of 0.1.5 shows that only by being unfit without another cause.
-    pub(crate) fn is_leaving(&self) -> bool {
-        self.is_stopping || !self.is_fit && !self.is_stalled && !self.space.is_full()
-    }
-
     /// A new file lacks both its entries and its members. At a start, openraft publishes the members a moment later.
     pub(crate) fn has_state(&self) -> bool {
         self.applied.is_some() && !self.members.voters.is_empty()

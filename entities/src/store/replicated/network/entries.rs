@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use distribute::Bytes;
-use distribute::error::CallError;
 use openraft::raft::{AppendEntriesRequest, AppendError, AppendResult};
 use tokio::time::Instant;
 
@@ -69,11 +68,7 @@ impl Client {
         if let [Entry { position, payload: Payload::Command(Command::Update { time, encoded }) }] = &entries[..]
             && encoded.len() > self.batch_size
         {
-            match self.send_parts(header, *position, *time, encoded).await {
-                // A voter of 0.1.5 needs the whole entry.
-                Err(failure) if matches!(failure.downcast_ref(), Some(CallError::NoSuchMethod(_))) => {}
-                result => return result,
-            }
+            return self.send_parts(header, *position, *time, encoded).await;
         }
         let Header { vote, previous, committed } = header;
         let size = total_size(&entries);

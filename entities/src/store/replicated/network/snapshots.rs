@@ -111,7 +111,7 @@ impl Client {
             let call = self.node().ok()?.call(&self.name, SNAPSHOT_OFFSET, request);
             match call.await {
                 Ok(offset) => return offset,
-                // It has restarted, or has release 0.1.5.
+                // It has restarted.
                 Err(CallError::NoSuchMethod(_)) => return None,
                 Err(_) => {}
             }
