@@ -61,9 +61,8 @@ pub enum Gap {
     PublisherLost,
     /// This node is a guest, and could not resume its subscription after it had lost its gate.
     ///
-    /// The latest values follow. A subscription cannot resume if it has more than 4,096 publishers, or if the guest or
-    /// the gate has a version before 0.1.4. A reconnect also causes this gap if the feed has no publisher, because one
-    /// may have started and ended during the outage.
+    /// The latest values follow. A subscription cannot resume if it has more than 4,096 publishers. A reconnect also
+    /// causes this gap if the feed has no publisher, because one may have started and ended during the outage.
     #[error("guest was disconnected from its gate")]
     Reconnected,
 }

@@ -19,6 +19,8 @@ mod retry;
 pub(crate) mod subscriber;
 
 mod protocol;
+#[cfg(test)]
+mod tests;
 
 use std::time::Duration;
 

@@ -101,8 +101,6 @@ pub use crate::publisher::{Flush, Publisher};
 pub use crate::subscription::{Subscribe, Subscription, Values};
 
 /// For the command-line tool and the bridge. Not part of the public API.
-///
-/// `distribute-http` 0.1.5 accepts this version, and uses `Progress`, `progress`, `poll_with_end` and `replays`.
 #[doc(hidden)]
 pub mod __private {
     pub use crate::key::check_pattern;

@@ -10,21 +10,20 @@ use crate::subscription::Options;
 pub(crate) struct Pinger {
     node: Node,
     feed: String,
-    pattern: String,
     /// A guest has few streams, so it asks about one node at a time.
     turn: tokio::sync::Mutex<()>,
 }
 
 impl Pinger {
-    pub(crate) fn new(Options { node, feed, pattern, .. }: &Options) -> Self {
-        Self { node: node.clone(), feed: feed.clone(), pattern: pattern.clone(), turn: tokio::sync::Mutex::default() }
+    pub(crate) fn new(Options { node, feed, .. }: &Options) -> Self {
+        Self { node: node.clone(), feed: feed.clone(), turn: tokio::sync::Mutex::default() }
     }
 
     pub(crate) async fn responds(&self, peer: &NodeId) -> bool {
         #[cfg(feature = "guests")]
         if __companion::is_guest(&self.node) {
             let _turn = self.turn.lock().await;
-            return !crate::guests::subscriber::is_silent_for_gate(&self.node, &self.feed, &self.pattern, peer).await;
+            return !crate::guests::subscriber::is_silent_for_gate(&self.node, &self.feed, peer).await;
         }
         responds(&self.node, peer).await
     }

@@ -19,12 +19,7 @@ pub const SUBSCRIBERS_PREFIX: &str = "distribute.feeds.subscribers.";
 pub const STATS: Method<String, Vec<PublisherStats>> = Method::new("distribute.feeds.stats");
 
 /// The call ends without a page if the publisher does not exist.
-pub(crate) const FOLLOW: Follow = Method::new("distribute.feeds.follow-2");
-
-/// The call of 0.1.3. It has no hello, pings, early pages, maps or [`Position::Since`].
-pub(crate) const OLD_FOLLOW: Follow = Method::new("distribute.feeds.follow");
-
-pub(crate) type Follow = Method<Open, Response, RequestStream<Request>>;
+pub(crate) const FOLLOW: Method<Open, Response, RequestStream<Request>> = Method::new("distribute.feeds.follow-2");
 
 /// Maximum size of an encoded value, in bytes.
 pub(crate) const MAX_VALUE_SIZE: usize = 1 << 20;
@@ -64,8 +59,7 @@ pub(crate) struct Open {
     /// Whether the caller lacks the type, and gets each value as `Bytes` with a named body.
     pub(crate) is_untyped: bool,
     pub(crate) max_message_size: u64,
-    /// Whether the caller understands [`Page::also_for`] and [`Page::late_removals`].
-    #[serde(default)]
+    /// Always true. A publisher of 0.1.6 uses [`Page::also_for`] and [`Page::late_removals`] only then.
     pub(crate) shares_sweeps: bool,
 }
 
@@ -76,7 +70,6 @@ pub(crate) enum Request {
     Attach {
         id: SubscriptionId,
         pattern: String,
-        #[serde(default)]
         is_map: bool,
     },
     /// Starts the shared pages after this number.
@@ -93,7 +86,6 @@ pub(crate) enum Request {
         pattern: String,
         from: Position,
         room: u64,
-        #[serde(default)]
         is_map: bool,
     },
     Progress(Progress),
@@ -195,19 +187,14 @@ pub(crate) struct Page {
     pub(crate) records: Bytes,
     pub(crate) early: Option<EarlyPage>,
     /// Whether the page is a part of a [`Sweep`]. Its records can have any number up to `newest`.
-    #[serde(default)]
     pub(crate) is_sweep: bool,
     /// Further maps for which this is an own page. Its cursor can be behind theirs.
-    #[serde(default)]
     pub(crate) also_for: Vec<SubscriptionId>,
     /// Keys without a value whose removals a sweep has left out. They are for all maps.
-    #[serde(default)]
     pub(crate) late_removals: Vec<String>,
     /// Whether the page ends a sweep, and keys that were added during it have waited for long.
-    #[serde(default)]
     pub(crate) lacks_keys: bool,
     /// Whether the shared pages have passed another quarter of the history. Idle guests then need a newer position.
-    #[serde(default)]
     pub(crate) is_milestone: bool,
 }
 
@@ -248,7 +235,7 @@ pub(crate) enum Record<'a> {
     },
     /// Publications up to the number of this record are discarded.
     Hole,
-    /// A guest has discarded publications whose keys match a pattern. Older subscribers read it as a hole.
+    /// A guest has discarded publications whose keys match a pattern.
     Discarded {
         pattern: &'a [u8],
     },

@@ -14,12 +14,11 @@ use distribute::{Mailbox, Node};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
 
-use self::call::Version;
 use crate::error::{FeedError, check_node};
 use crate::lock;
 use crate::log::Settings;
 use crate::pager::Untype;
-use crate::protocol::{FOLLOW, Follow, OLD_FOLLOW, Open, PUBLISHERS_PREFIX, STATS, group};
+use crate::protocol::{FOLLOW, Open, PUBLISHERS_PREFIX, STATS, group};
 use crate::source::Source;
 use crate::stats::PublisherStats;
 
@@ -65,8 +64,7 @@ pub(crate) fn has_own_publisher(node: &Node, feed: &str) -> bool {
 
 impl Publishers {
     fn serve(self: &Arc<Self>, node: &Node) -> Result<(), RegistryError> {
-        self.serve_pages(node, FOLLOW, Version::Current)?;
-        self.serve_pages(node, OLD_FOLLOW, Version::Old)?;
+        self.serve_pages(node)?;
         if node.config().inspection {
             let publishers = self.clone();
             let weak = node.downgrade();
@@ -77,18 +75,18 @@ impl Publishers {
         Ok(())
     }
 
-    fn serve_pages(self: &Arc<Self>, node: &Node, method: Follow, version: Version) -> Result<(), RegistryError> {
+    fn serve_pages(self: &Arc<Self>, node: &Node) -> Result<(), RegistryError> {
         let publishers = self.clone();
         let weak = node.downgrade();
         let max_message_size = node.config().max_message_size as u64;
-        let follow = node.handle_bidi_stream(method, move |mut open: Open, requests, responses| {
+        let follow = node.handle_bidi_stream(FOLLOW, move |mut open: Open, requests, responses| {
             let publishers = publishers.clone();
             let node = weak.upgrade();
             open.max_message_size = open.max_message_size.min(max_message_size);
             async move {
                 let source = lock(&publishers.sources).get(&(open.feed.clone(), open.publisher)).cloned();
                 if let (Some(node), Some(source)) = (node, source) {
-                    call::serve(&node, &source, &publishers.patterns_size, version, open, requests, responses).await;
+                    call::serve(&node, &source, &publishers.patterns_size, open, requests, responses).await;
                 }
             }
         })?;

@@ -17,8 +17,8 @@ const INTEREST_SIZE: usize = 768;
 
 #[derive(Default)]
 pub(super) struct Bookmarks {
-    /// Start of the subscription. `None` if it cannot resume.
-    pub(super) began: Option<Instant>,
+    /// Start of the subscription. `None` before the first call.
+    began: Option<Instant>,
     open: BTreeMap<MailboxId, Mark>,
     /// Number of the open publishers that are interrupted.
     interrupted: usize,
@@ -54,9 +54,9 @@ impl Bookmarks {
     }
 
     /// Forgets all places, because a gate has started the subscription again.
-    pub(super) fn restart(&mut self, began: Option<Instant>, publishers: &[MailboxId]) {
+    pub(super) fn restart(&mut self, began: Instant, publishers: &[MailboxId]) {
         let open = publishers.iter().map(|publisher| (publisher.clone(), Mark::default())).collect();
-        *self = Self { began, open, interrupted: 0, ended: VecDeque::new() };
+        *self = Self { began: Some(began), open, interrupted: 0, ended: VecDeque::new() };
     }
 
     pub(super) fn on_item(&mut self, publisher: &MailboxId, number: Option<u64>, content: &Content) {

@@ -58,9 +58,9 @@ struct Pending {
 }
 
 impl Progress {
-    /// Finds the part of the pending batch that must not be sent again. An older gate gets all of it.
+    /// Finds the part of the pending batch that must not be sent again.
     fn on_opened(&mut self, source: &Source, receipt: &Receipt) {
-        let Some(pending) = self.pending.take().filter(|_| receipt.ticket.is_some()) else { return };
+        let Some(pending) = self.pending.take() else { return };
         if let Some(tally) = receipt.previous {
             let handled = tally.handled.saturating_sub(pending.sent_before).min(BATCH_LEN as u64) as usize;
             let number = pending.numbers.into_iter().take(handled).max().unwrap_or(0);
@@ -80,6 +80,7 @@ async fn call(node: &Node, source: &Source, progress: &mut Progress) -> Result<I
     let opening = Opening { previous: progress.pending.as_ref().map(|pending| pending.ticket.clone()) };
     batches.send(Batch { opening: Some(opening), ..Batch::default() }).await.map_err(|_| Failure::Ended)?;
     let opened = receipts.next().await.ok_or(Failure::Ended)??;
+    let ticket = opened.ticket.clone().ok_or_else(Failure::old_gate)?;
     progress.on_opened(source, &opened);
     let mut sent = 0;
     let mut reader = Reader::new(source, progress.doubtful_until, max_size);
@@ -104,10 +105,8 @@ async fn call(node: &Node, source: &Source, progress: &mut Progress) -> Result<I
                 name_discarded_keys(&mut batch, source, max_size);
                 batches.send(batch).await.map_err(|_| Failure::Ended)?;
                 let receipt = receipts.next().await;
-                if !matches!(receipt, Some(Ok(_)))
-                    && let Some(ticket) = opened.ticket.clone()
-                {
-                    let numbers = reader.numbers.clone();
+                if !matches!(receipt, Some(Ok(_))) {
+                    let (ticket, numbers) = (ticket.clone(), reader.numbers.clone());
                     progress.pending =
                         Some(Pending { ticket, sent_before: sent, numbers, is_declined: receipt.is_none() });
                 }

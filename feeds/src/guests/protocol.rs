@@ -20,6 +20,9 @@ pub(super) const OVERHEAD: usize = 32;
 /// Maximum number of publishers with which a subscription resumes.
 pub(super) const MAX_BOOKMARKS: usize = 4096;
 
+/// Reason for the refusal of a guest that asks for no hello or no ticket.
+pub(super) const OLD_GUEST: &str = "this guest is too old for the feeds of its gate; update it";
+
 /// Between the members of two gates: ends a call of a guest, and returns its tally unless that is forgotten.
 pub(super) const CLOSE_TALLY: Method<CloseTally, Option<Tally>> = Method::new("distribute.feeds.close-tally");
 
@@ -27,6 +30,7 @@ pub(super) fn publish(feed: &str) -> Method<(), Receipt, RequestStream<Batch>> {
     Method::parse(format!("feed.{feed}.publish")).expect("the name of a feed is valid and short")
 }
 
+/// Asks for a [`Hello`], or for a ping of a member.
 pub(super) fn subscribe(feed: &str) -> Method<Interest, Update> {
     Method::parse(format!("feed.{feed}.subscribe")).expect("the name of a feed is valid and short")
 }
@@ -107,7 +111,7 @@ impl Publication {
 pub(super) struct Receipt {
     /// Reason for its first refused publication. The others are not affected.
     pub(super) refusal: Option<String>,
-    /// Both respond to an [`Opening`]. An older gate sends neither.
+    /// Both respond to an [`Opening`].
     pub(super) ticket: Option<Ticket>,
     pub(super) previous: Option<Tally>,
     /// Patterns outside of which the guest need not send keys, until the gate ends the call.
@@ -121,7 +125,7 @@ pub(super) struct Interest {
     pub(super) replays: bool,
     #[serde(default)]
     pub(super) is_map: bool,
-    /// Whether the guest understands [`Update::Hello`].
+    /// Always true, because a gate of 0.1.6 sends [`Update::Hello`] only then. A guest without it is refused.
     #[serde(default)]
     pub(super) wants_hello: bool,
     /// Only for [`subscribe_2`].
@@ -186,7 +190,7 @@ pub(super) enum Update {
     /// The publishers that the gate reaches.
     Started(Vec<MailboxId>),
     Events(Vec<Event>),
-    /// The only response of a gate that serves [`subscribe_2`]. An older gate would count a call of that as a refusal.
+    /// The only response to [`subscribe`], unless that is `Silent` or `Refused`.
     Hello(Hello),
     Ping,
     Silent,
@@ -204,7 +208,7 @@ pub(super) enum Event {
     Current,
     Reset,
     Ended,
-    /// This one and the next are only for [`subscribe_2`], and not for maps.
+    /// This one and the next are not for maps.
     Position(Position),
     /// The number of the next event.
     Number(u64),

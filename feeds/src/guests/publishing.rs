@@ -12,7 +12,7 @@ use tokio::time::sleep;
 
 use super::drain::Drain;
 use super::ledger::{CallId, Ledger};
-use super::protocol::{self, BATCH_LEN, Batch, Opening, Publication, Receipt, Ticket};
+use super::protocol::{self, BATCH_LEN, Batch, OLD_GUEST, Opening, Publication, Receipt, Ticket};
 use super::restriction::Restriction;
 use super::tallies::{self, Tallies};
 use super::{RULE_INTERVAL, pace};
@@ -157,16 +157,41 @@ fn serve(gate: &Gate, shared: Shared) -> Result<(), FeedError> {
     gate.node().handle_bidi_stream(method, handler).map(drop).map_err(FeedError::of_registry)
 }
 
-async fn handle(shared: Arc<Shared>, requests: RequestStream<Batch>, responses: StreamSender<Receipt>) -> Option<()> {
+async fn handle(
+    shared: Arc<Shared>,
+    mut requests: RequestStream<Batch>,
+    responses: StreamSender<Receipt>,
+) -> Option<()> {
     let guest = shared.rule.caller();
+    let Some(Opening { previous }) = next_batch(&guest, &mut requests).await?.opening else {
+        responses.abort(OLD_GUEST);
+        return None;
+    };
+    let member = &shared.publisher.node;
+    let previous = match previous {
+        Some(ticket) => Box::pin(tallies::close(member, guest.name.clone(), ticket)).await,
+        None => None,
+    };
+    let serial = lock(&shared.tallies).start(guest.name.clone());
+    let opened = Receipt { ticket: Some(Ticket { member: member.id(), serial }), previous, ..Receipt::default() };
     let id = lock(&shared.ledger).start_call(guest.name.clone());
     let restriction = Mutex::default();
-    let mut call = Call { shared: &shared, restriction: &restriction, guest, id, header: None, serial: None };
+    let mut call = Call { shared: &shared, restriction: &restriction, guest, id, header: None, serial };
     tokio::select! {
         biased;
         () = shared.enforce_rule(id, &restriction) => None,
-        ended = call.run(requests, responses) => ended,
+        ended = call.run(opened, requests, responses) => ended,
     }
+}
+
+/// Returns a batch within the limits, as soon as the rate of the guest allows it.
+async fn next_batch(guest: &GuestCall, requests: &mut RequestStream<Batch>) -> Option<Batch> {
+    let batch = requests.next().await?.ok()?;
+    if batch.publications.len() > BATCH_LEN || batch.gaps.len() > BATCH_LEN + 1 {
+        return None;
+    }
+    pace(guest, batch.publications.len(), batch.size()).await;
+    Some(batch)
 }
 
 struct Call<'a> {
@@ -175,8 +200,8 @@ struct Call<'a> {
     guest: GuestCall,
     id: CallId,
     header: Option<Envelope>,
-    /// Serial of its tally. An older guest asks for none.
-    serial: Option<u64>,
+    /// Serial of its tally.
+    serial: u64,
 }
 
 enum Failure {
@@ -192,33 +217,17 @@ impl From<String> for Failure {
 }
 
 impl Call<'_> {
-    async fn run(&mut self, mut requests: RequestStream<Batch>, mut responses: StreamSender<Receipt>) -> Option<()> {
+    async fn run(
+        &mut self,
+        mut receipt: Receipt,
+        mut requests: RequestStream<Batch>,
+        mut responses: StreamSender<Receipt>,
+    ) -> Option<()> {
         loop {
-            let mut batch = requests.next().await?.ok()?;
-            if batch.publications.len() > BATCH_LEN || batch.gaps.len() > BATCH_LEN + 1 {
-                return None;
-            }
-            pace(&self.guest, batch.publications.len(), batch.size()).await;
-            let receipt = match batch.opening.take() {
-                Some(opening) => Box::pin(self.open(opening)).await?,
-                None => self.apply(batch).await?,
-            };
             responses.send(receipt).await.ok()?;
+            let batch = next_batch(&self.guest, &mut requests).await.filter(|batch| batch.opening.is_none())?;
+            receipt = self.apply(batch).await?;
         }
-    }
-
-    async fn open(&mut self, opening: Opening) -> Option<Receipt> {
-        if self.serial.is_some() {
-            return None;
-        }
-        let member = &self.shared.publisher.node;
-        let previous = match opening.previous {
-            Some(ticket) => tallies::close(member, self.guest.name.clone(), ticket).await,
-            None => None,
-        };
-        let serial = lock(&self.shared.tallies).start(self.guest.name.clone());
-        self.serial = Some(serial);
-        Some(Receipt { ticket: Some(Ticket { member: member.id(), serial }), previous, ..Receipt::default() })
     }
 
     async fn apply(&mut self, Batch { gaps, header, publications, discarded, .. }: Batch) -> Option<Receipt> {
@@ -283,9 +292,8 @@ impl Call<'_> {
 
     /// Publishes under the lock of the tally, so that a closed tally is final.
     fn count(&self, publish: impl FnOnce() -> Result<(), Failure>) -> Result<(), Failure> {
-        let Some(serial) = self.serial else { return publish() };
         let mut tallies = lock(&self.shared.tallies);
-        let tally = tallies.get(serial).ok_or(Failure::Ended)?;
+        let tally = tallies.get(self.serial).ok_or(Failure::Ended)?;
         let result = publish();
         match result {
             Ok(()) => tally.handled += 1,
@@ -333,8 +341,6 @@ impl Drop for Call<'_> {
     fn drop(&mut self) {
         self.shared.remove_values(self.id, |_| true);
         lock(&self.shared.ledger).end_call(self.id);
-        if let Some(serial) = self.serial {
-            lock(&self.shared.tallies).end(serial);
-        }
+        lock(&self.shared.tallies).end(self.serial);
     }
 }

@@ -29,6 +29,13 @@ pub(super) enum Failure {
     Ended,
 }
 
+impl Failure {
+    /// The gate has sent no hello or no ticket.
+    pub(super) fn old_gate() -> Self {
+        Self::Refused("the gate is too old for the feeds of this guest; update it".to_owned())
+    }
+}
+
 impl From<CallError> for Failure {
     fn from(error: CallError) -> Self {
         Self::Call(error)

@@ -25,10 +25,9 @@ use crate::task::Task;
 /// Time for which a map waits for a ping of its gate.
 const PING_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Returns whether the gate has pinged a member in vain. An older gate starts a subscription instead, so the pattern must be allowed.
-pub(crate) async fn is_silent_for_gate(node: &Node, feed: &str, pattern: &str, member: &NodeId) -> bool {
-    let interest =
-        Interest { pattern: pattern.to_owned(), wants_hello: true, ping: Some(member.clone()), ..Interest::default() };
+/// Returns whether the gate has pinged a member in vain.
+pub(crate) async fn is_silent_for_gate(node: &Node, feed: &str, member: &NodeId) -> bool {
+    let interest = Interest { wants_hello: true, ping: Some(member.clone()), ..Interest::default() };
     let ask = async { node.call_stream(GATE, protocol::subscribe(feed), interest).await.ok()?.next().await };
     matches!(timeout(PING_TIMEOUT, ask).await, Ok(Some(Ok(Update::Silent))))
 }
@@ -86,8 +85,7 @@ struct Caller {
 
 struct Call {
     updates: ResponseStream<Update>,
-    /// `None` at an older gate.
-    pongs: Option<RequestSender<()>>,
+    pongs: RequestSender<()>,
 }
 
 struct Opened {
@@ -97,10 +95,7 @@ struct Opened {
 }
 
 enum Start {
-    /// Has no time at an older gate, which sends no positions.
-    New {
-        began: Option<Instant>,
-    },
+    New { began: Instant },
     Resumed,
 }
 
@@ -125,17 +120,9 @@ impl Caller {
     }
 
     async fn call(&mut self, bookmarks: &Bookmarks) -> Result<Opened, Failure> {
-        let first = self.node.call_stream(GATE, protocol::subscribe(&self.feed), self.new_interest());
-        let mut call = Call { updates: first.timeout(START_TIMEOUT).idle_timeout(None).await?, pongs: None };
-        let mut start = Start::New { began: None };
-        let mut update = call.updates.next().await.transpose()?;
-        if let Some(Update::Hello(hello)) = update {
-            // Its end frees a stream.
-            call.updates.next().await.transpose()?;
-            (call, start) = self.call_after_hello(hello, bookmarks).await?;
-            update = call.updates.next().await.transpose()?;
-        }
-        match update {
+        let hello = self.hello().await?;
+        let (mut call, start) = self.call_after_hello(hello, bookmarks).await?;
+        match call.updates.next().await.transpose()? {
             Some(Update::Started(publishers)) => Ok(Opened { call, publishers, start }),
             Some(Update::Refused(reason)) => {
                 self.refused = Some(call);
@@ -145,15 +132,26 @@ impl Caller {
         }
     }
 
+    async fn hello(&self) -> Result<Hello, Failure> {
+        let call = self.node.call_stream(GATE, protocol::subscribe(&self.feed), self.new_interest());
+        let mut updates = call.timeout(START_TIMEOUT).idle_timeout(None).await?;
+        let Update::Hello(hello) = updates.next().await.ok_or(Failure::Ended)?? else {
+            return Err(Failure::old_gate());
+        };
+        // Its end frees a stream.
+        updates.next().await.transpose()?;
+        Ok(hello)
+    }
+
     async fn call_after_hello(&self, hello: Hello, bookmarks: &Bookmarks) -> Result<(Call, Start), Failure> {
         let max_size = max_message_size(&self.node, hello.gate.name()).ok_or(Failure::Ended)?;
         let (interest, start) = match bookmarks.resume(hello, max_size) {
-            None => (self.new_interest(), Start::New { began: Some(Instant::now()) }),
+            None => (self.new_interest(), Start::New { began: Instant::now() }),
             resume => (Interest { resume, ..self.interest.clone() }, Start::Resumed),
         };
         let call = self.node.call_bidi_stream(GATE, protocol::subscribe_2(&self.feed), interest);
         let (pongs, updates) = call.start_timeout(START_TIMEOUT).await?;
-        Ok((Call { updates, pongs: Some(pongs) }, start))
+        Ok((Call { updates, pongs }, start))
     }
 
     /// Continues after refusals, because the gate or the credential may change. Returns `None` if the node has stopped.
@@ -242,11 +240,11 @@ impl Reader {
         let mut header = None;
         let mut number = None;
         loop {
-            let events = match (call.updates.next().await.transpose()?, &mut call.pongs) {
-                (Some(Update::Events(events)), _) => events,
-                (Some(Update::Ping), Some(pongs)) => {
+            let events = match call.updates.next().await.transpose()? {
+                Some(Update::Events(events)) => events,
+                Some(Update::Ping) => {
                     // The updates have the last events, and the reason for a failure.
-                    let _ = pongs.send(()).await;
+                    let _ = call.pongs.send(()).await;
                     continue;
                 }
                 _ => return Err(Failure::Ended),

@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep};
 
 use super::absent::{self, Absent};
 use super::drain::Drain;
-use super::protocol::{self, BATCH_SIZE, Bookmark, Event, Hello, Interest, MAX_BOOKMARKS, Resume, Update};
+use super::protocol::{self, Bookmark, Event, Hello, Interest, MAX_BOOKMARKS, OLD_GUEST, Resume, Update};
 use super::writer::Writer;
 use super::{RULE_INTERVAL, pace, positions};
 use crate::error::{FeedError, check_node};
@@ -102,8 +102,7 @@ struct Shared {
     started: Instant,
 }
 
-/// `None` in the call of an older guest.
-type Pongs = Option<RequestStream<()>>;
+type Pongs = RequestStream<()>;
 
 fn serve(gate: &Gate, feed: &str, rule: GuestRule) -> Result<(), FeedError> {
     check_node(gate.member())?;
@@ -117,15 +116,14 @@ fn serve(gate: &Gate, feed: &str, rule: GuestRule) -> Result<(), FeedError> {
         drain: Drain::for_subscriptions(gate, feed)?,
         started: Instant::now(),
     });
-    let first = move |interest, pongs, updates| {
-        shared.drain.clone().limit(LAST_EVENTS_TIMEOUT, Box::pin(shared.clone().handle(interest, pongs, updates)))
-    };
-    let second = first.clone();
+    let greeter = shared.clone();
     let served = [
         node.handle_bidi_stream(protocol::subscribe_2(feed), move |interest, pongs, updates| {
-            second(interest, Some(pongs), updates)
+            shared.drain.clone().limit(LAST_EVENTS_TIMEOUT, Box::pin(shared.clone().handle(interest, pongs, updates)))
         }),
-        node.handle_stream(protocol::subscribe(feed), move |interest, updates| first(interest, None, updates)),
+        node.handle_stream(protocol::subscribe(feed), move |interest, updates| {
+            greeter.drain.clone().limit(LAST_EVENTS_TIMEOUT, Box::pin(greeter.clone().greet(interest, updates)))
+        }),
     ];
     for handle in served {
         serve_until_drained(&handle.map_err(FeedError::of_registry)?);
@@ -134,21 +132,21 @@ fn serve(gate: &Gate, feed: &str, rule: GuestRule) -> Result<(), FeedError> {
 }
 
 impl Shared {
+    async fn greet(self: Arc<Self>, interest: Interest, mut updates: StreamSender<Update>) -> Option<()> {
+        let update = match &interest.ping {
+            Some(member) if self.is_silent(member).await => Update::Silent,
+            _ if !interest.wants_hello => Update::Refused(OLD_GUEST.to_owned()),
+            _ => Update::Hello(Hello { gate: self.gate_id.clone(), time: self.started.elapsed() }),
+        };
+        updates.send(update).await.ok()
+    }
+
     async fn handle(
         self: Arc<Self>,
         interest: Interest,
         pongs: Pongs,
         mut updates: StreamSender<Update>,
     ) -> Option<()> {
-        if let Some(member) = &interest.ping
-            && Box::pin(self.is_silent(member)).await
-        {
-            return updates.send(Update::Silent).await.ok();
-        }
-        if interest.wants_hello && pongs.is_none() {
-            let hello = Hello { gate: self.gate_id.clone(), time: self.started.elapsed() };
-            return updates.send(Update::Hello(hello)).await.ok();
-        }
         let bookmarks = interest.resume.as_ref().map_or(&[][..], |resume| &resume.bookmarks);
         if bookmarks.len() > MAX_BOOKMARKS {
             return None;
@@ -162,9 +160,7 @@ impl Shared {
         if let Err(reason) = self.rule.caller().check_keys(&pattern) {
             updates.send(Update::Refused(reason)).await.ok()?;
             // The guest calls again at the end of this call, so the refusal causes no traffic.
-            if pongs.is_some() {
-                self.rule_changed(&pattern, false).await;
-            }
+            self.rule_changed(&pattern, false).await;
             return None;
         }
         tokio::select! {
@@ -223,7 +219,7 @@ impl Shared {
         updates.send(Update::Started(publishers)).await.ok()?;
         let watching = absent::watch(absent, subscription.subscriber.state.clone(), subscription.id);
         let refreshing = positions::refresh(subscription.subscriber.state.clone(), subscription.id);
-        let mut writer = Writer::new(subscription, kind, pongs.is_some(), max_size);
+        let mut writer = Writer::new(subscription, kind, max_size);
         tokio::select! {
             biased;
             never = watching => never,
@@ -241,13 +237,12 @@ impl Shared {
         updates: &mut StreamSender<Update>,
     ) -> Option<()> {
         let mut window = Window::on(Path::new(Duration::ZERO));
-        let has_window = pongs.is_some();
         loop {
             let has_room = window.has_room() || self.drain.has_begun();
-            let limit = if has_window { window.page_size() } else { BATCH_SIZE };
+            let limit = window.page_size();
             let events = tokio::select! {
                 biased;
-                pong = async { pongs.as_mut()?.next().await }, if has_window => {
+                pong = pongs.next() => {
                     pong?.ok()?;
                     window.on_pong(Instant::now(), round_trip(&self.gate.upgrade()?, guest)).ok()?;
                     continue;
@@ -255,7 +250,7 @@ impl Shared {
                 events = poll_fn(|context| writer.poll_events(context, limit)), if has_room => events?,
                 () = self.drain.passed(QUIET_TIME) => if has_room { return None } else { continue },
             };
-            let needs_ping = has_window && window.on_page(events.iter().map(Event::size).sum(), Instant::now());
+            let needs_ping = window.on_page(events.iter().map(Event::size).sum(), Instant::now());
             updates.send(Update::Events(events)).await.ok()?;
             if needs_ping {
                 updates.send(Update::Ping).await.ok()?;

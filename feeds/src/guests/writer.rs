@@ -30,11 +30,11 @@ pub(super) struct Writer {
 }
 
 impl Writer {
-    pub(super) fn new(subscription: RawSubscription, kind: Kind, can_resume: bool, max_size: usize) -> Self {
+    pub(super) fn new(subscription: RawSubscription, kind: Kind, max_size: usize) -> Self {
         Self {
             subscription,
             backlog: (kind == Kind::Map).then(Backlog::default),
-            sends_positions: can_resume && kind != Kind::Map,
+            sends_positions: kind != Kind::Map,
             max_size,
             publisher: None,
             header: None,

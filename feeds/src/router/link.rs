@@ -39,7 +39,7 @@ pub(crate) struct Link {
     received_before: u64,
     /// Highest number that the publisher has stated.
     newest: u64,
-    /// The last hello, with the time of its arrival. A publisher of 0.1.3 sends none.
+    /// The last hello, with the time of its arrival. It is `None` before the first call.
     hello: Option<(Hello, Duration)>,
     /// Whether a subscription has stopped waiting since the last hello. It needs a new one to find its start.
     is_unresponsive: bool,
@@ -228,7 +228,6 @@ impl Link {
         });
         match (queue.kind, age) {
             (Kind::Replay, _) => FROM_START,
-            (Kind::Map, _) if self.hello.is_none() => Position::Latest,
             (_, Some(age)) if !age.is_zero() => Position::Since { age, after },
             _ => Position::At(Cursor::with_snapshot(after)),
         }
@@ -253,10 +252,9 @@ impl Link {
         self.is_unresponsive
     }
 
-    /// Lets a subscription start without the publisher, unless that has version 0.1.3 and would then send its whole history.
+    /// Lets a subscription start without the publisher.
     pub(super) fn skip(&mut self, id: SubscriptionId, queues: &mut Queues) {
-        let is_old = self.call.is_some() && self.hello.is_none();
-        if self.is_awaited_by(id) && !is_old {
+        if self.is_awaited_by(id) {
             self.is_unresponsive = true;
             self.set_mode(id, Mode::Late, queues);
             self.tell_interrupted(id, queues);
@@ -308,8 +306,7 @@ impl Link {
         let is_first = passed_at(from).is_none();
         if self.call.is_some() && (is_first || queues.get(id).has_room_for_page()) {
             // Other reads may hold all the room. One small page for each round trip would keep the window small.
-            let least = if self.hello.is_some() { PAGE_SIZE } else { 0 };
-            let room = queues.get(id).room().max(least);
+            let room = queues.get(id).room().max(PAGE_SIZE);
             let is_map = self.place(id).is_map;
             let pattern = queues.get(id).pattern.clone();
             self.set_mode(id, Mode::Detached { from, read: Some(room) }, queues);
@@ -353,10 +350,10 @@ impl Link {
         Next::Send(Request::Progress(progress))
     }
 
-    pub(crate) fn on_call_started(&mut self, hello: Option<Hello>, now: Duration, queues: &mut Queues) {
+    pub(crate) fn on_call_started(&mut self, hello: Hello, now: Duration, queues: &mut Queues) {
         self.call = Some(Call::default());
-        self.hello = hello.map(|hello| (hello, now));
-        self.newest = hello.map_or(self.newest, |hello| hello.newest);
+        self.hello = Some((hello, now));
+        self.newest = hello.newest;
         self.is_unresponsive = false;
         self.has_stragglers = true;
         for id in self.ids() {

@@ -85,8 +85,6 @@ struct Pair {
     requests: VecDeque<Request>,
     router: Router,
     views: BTreeMap<SubscriptionId, View>,
-    /// Whether the publisher sends no hello and no early pages, as in 0.1.3.
-    is_old: bool,
 }
 
 fn publisher() -> MailboxId {
@@ -98,8 +96,7 @@ impl Pair {
     fn new(source: Source) -> Self {
         let (pages, requests, router, views) = Default::default();
         let pager = Pager::new(source.settings.history_size, None);
-        let mut pair =
-            Self { source, pager, pages, reader: PageReader::new(publisher()), requests, router, views, is_old: false };
+        let mut pair = Self { source, pager, pages, reader: PageReader::new(publisher()), requests, router, views };
         pair.subscribe("a/*", Kind::Live);
         pair.router.add_publisher(publisher());
         pair.start_call();
@@ -119,7 +116,7 @@ impl Pair {
             _ => usize::MAX,
         };
         let mut view = View::new(pattern, owed_after);
-        if !self.is_old && kind != Kind::Replay {
+        if kind != Kind::Replay {
             view.began_after = truth.list.len();
             view.is_map = kind == Kind::Map && truth.keeps_latest;
         }
@@ -140,7 +137,6 @@ impl Pair {
         self.requests.clear();
         let age = self.source.age();
         let hello = Hello { age, newest: age.as_secs(), keeps_latest: self.source.settings.keeps_latest };
-        let hello = (!self.is_old).then_some(hello);
         self.link(|link, queues| link.on_call_started(hello, age, queues));
     }
 
@@ -162,7 +158,7 @@ impl Pair {
                 self.pages.push_back(page);
             }
             2 => {
-                let early = if self.is_old { None } else { self.pager.early_page(self.source.age(), &self.source) };
+                let early = self.pager.early_page(self.source.age(), &self.source);
                 let Some(page) = early.or_else(|| self.pager.shared_page(0, false, &self.source)) else { return false };
                 self.pages.push_back(page);
             }
@@ -238,8 +234,6 @@ fn random_orders_keep_the_guarantees() {
         println!("seed {seed}");
         let rng = &mut Rng::with_seed(seed);
         let mut pair = Pair::new(Source::new([0, 400, 2_000_000, usize::MAX][rng.usize(..4)], rng.usize(..4) > 0));
-        pair.is_old = seed % 7 == 0;
-        pair.start_call();
         let page_size = [0, 40, PAGE_SIZE][rng.usize(..3)];
         pair.source.meddler.replace(Some(rng.fork()));
         for _ in 0..rng.usize(..800) {

@@ -37,13 +37,6 @@ const LAST_PAGES: Duration = Duration::from_millis(100);
 
 type Outcome = Result<(), Box<dyn Error + Send + Sync>>;
 
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Version {
-    /// The subscriber has version 0.1.3.
-    Old,
-    Current,
-}
-
 /// The paths to the nodes that have a call.
 #[derive(Default)]
 struct Paths(Mutex<BTreeMap<NodeId, Weak<Mutex<Path>>>>);
@@ -68,8 +61,7 @@ struct Call<'a> {
     /// Whether flushes wait for the caller.
     is_awaited: bool,
     pager: Pager,
-    /// `None` for [`Version::Old`].
-    window: Option<Window>,
+    window: Window,
     responses: &'a mut StreamSender<Response>,
     /// Maximum size of the records in one response, in bytes.
     max_part: usize,
@@ -83,7 +75,6 @@ pub(super) async fn serve(
     node: &Node,
     source: &Source,
     all_patterns: &AtomicUsize,
-    version: Version,
     open: Open,
     requests: RequestStream<Request>,
     mut responses: StreamSender<Response>,
@@ -93,7 +84,7 @@ pub(super) async fn serve(
     }
     let caller = CallContext::current().expect("this is a handler").caller().clone();
     let max_part = open.max_message_size.saturating_sub(PAGE_OVERHEAD + key::MAX_LEN as u64).max(PAGE_OVERHEAD);
-    let window = (version == Version::Current).then(|| node.extension(Paths::default).window_to(node, &caller));
+    let window = node.extension(Paths::default).window_to(node, &caller);
     let mut call = Call {
         node,
         source,
@@ -107,7 +98,7 @@ pub(super) async fn serve(
         own_patterns: 0,
         progress: 0,
     };
-    if open.shares_sweeps && call.max_part >= 2 * PARTY_SIZE {
+    if call.max_part >= 2 * PARTY_SIZE {
         call.max_part -= PARTY_SIZE;
         call.pager.share_sweeps();
     }
@@ -146,17 +137,13 @@ impl Call<'_> {
     /// Sends own pages and the other pages in turn.
     async fn run(&mut self, mut requests: RequestStream<Request>) -> Outcome {
         let source = self.source;
-        if self.window.is_some() {
-            let keeps_latest = source.settings.keeps_latest;
-            let hello = Hello { age: source.started.elapsed(), newest: source.newest(), keeps_latest };
-            self.responses.send(Response::Hello(hello)).await?;
-        }
+        let keeps_latest = source.settings.keeps_latest;
+        let hello = Hello { age: source.started.elapsed(), newest: source.newest(), keeps_latest };
+        self.responses.send(Response::Hello(hello)).await?;
         // Set if another page has filled the window.
         let mut is_own_turn = false;
         loop {
-            if let Some(window) = &self.window {
-                self.pager.set_page_size(window.page_size());
-            }
+            self.pager.set_page_size(self.window.page_size());
             let changed = source.changed.notified();
             let has_ended = *source.has_ended.borrow();
             if (has_ended || self.has_room() && !is_own_turn)
@@ -198,13 +185,13 @@ impl Call<'_> {
 
     /// The window does not apply while pongs wait behind other requests.
     fn has_room(&self) -> bool {
-        self.window.as_ref().is_none_or(Window::has_room) || !self.pager.takes_requests()
+        self.window.has_room() || !self.pager.takes_requests()
     }
 
     fn page_for_attached(&mut self, has_ended: bool) -> Option<Page> {
         let source = self.source;
         let was_overtaking = self.pager.is_overtaking();
-        let early = if self.window.is_some() { self.pager.early_page(source.started.elapsed(), source) } else { None };
+        let early = self.pager.early_page(source.started.elapsed(), source);
         let page = early.or_else(|| self.pager.shared_page(source.flushed(), has_ended, source));
         match (was_overtaking, self.pager.is_overtaking()) {
             (false, true) => self.log("backlog lasts, so early pages start"),
@@ -219,11 +206,9 @@ impl Call<'_> {
     }
 
     fn on_request(&mut self, request: Request) -> Outcome {
-        match (request, &mut self.window) {
-            (Request::Pong, Some(window)) => {
-                window.on_pong(Instant::now(), round_trip(self.node, &self.caller))?;
-            }
-            (request, _) => self.pager.on_request(request, self.source)?,
+        match request {
+            Request::Pong => self.window.on_pong(Instant::now(), round_trip(self.node, &self.caller))?,
+            request => self.pager.on_request(request, self.source)?,
         }
         Ok(())
     }
@@ -239,7 +224,7 @@ impl Call<'_> {
             + page.also_for.len()
             + page.late_removals.iter().map(String::len).sum::<usize>()
             + USUAL_OVERHEAD;
-        let needs_ping = self.window.as_mut().is_some_and(|window| window.on_page(size, Instant::now()));
+        let needs_ping = self.window.on_page(size, Instant::now());
         while page.records.len() > self.max_part {
             self.responses.send(Response::Part(page.records.split_to(self.max_part))).await?;
         }

@@ -17,7 +17,7 @@ use tokio::time::{Instant, Sleep, sleep, timeout};
 
 use super::state::State;
 use crate::TARGET;
-use crate::protocol::{FOLLOW, Follow, Hello, OLD_FOLLOW, Open, Request, Response, Violation};
+use crate::protocol::{FOLLOW, Hello, Open, Request, Response, Violation};
 use crate::router::link::{Link, Next};
 use crate::router::page::PageReader;
 
@@ -119,7 +119,7 @@ async fn may_return(state: &State, publisher: &MailboxId, is_listed: &mut watch:
     false
 }
 
-async fn open(state: &State, publisher: &MailboxId, method: Follow) -> Result<Streams, CallError> {
+async fn open(state: &State, publisher: &MailboxId) -> Result<Streams, CallError> {
     let open = Open {
         feed: state.feed.clone(),
         publisher: publisher.serial(),
@@ -127,26 +127,20 @@ async fn open(state: &State, publisher: &MailboxId, method: Follow) -> Result<St
         max_message_size: state.node.config().max_message_size as u64,
         shares_sweeps: true,
     };
-    state.node.call_bidi_stream(publisher.node(), method, open).start_timeout(START_TIMEOUT).await
+    state.node.call_bidi_stream(publisher.node(), FOLLOW, open).start_timeout(START_TIMEOUT).await
 }
 
 async fn call(state: &State, publisher: &MailboxId, takes_late_hello: bool) -> Result<Ending, Failure> {
     let asked = state.now();
     let due = asked + response_time(&state.node, publisher.node(), Grade::Silent);
-    let (requests, mut responses) = match open(state, publisher, FOLLOW).await {
-        Err(CallError::NoSuchMethod(_)) => {
-            let streams = open(state, publisher, OLD_FOLLOW).await?;
-            return exchange(state, publisher, None, streams).await;
-        }
-        opened => opened?,
-    };
+    let (requests, mut responses) = open(state, publisher).await?;
     let needs_age =
         |hello| state.with_link(publisher, |link, queues| link.needs_age(hello, asked, queues)) == Some(true);
     match responses.next().await.transpose()? {
         Some(Response::Hello(hello)) if !takes_late_hello && state.now() > due && needs_age(hello) => {
             Ok(Ending::LateHello)
         }
-        Some(Response::Hello(hello)) => exchange(state, publisher, Some(hello), (requests, responses)).await,
+        Some(Response::Hello(hello)) => exchange(state, publisher, hello, (requests, responses)).await,
         Some(_) => Err(Violation.into()),
         None => Ok(Ending::Publisher(None)),
     }
@@ -155,12 +149,12 @@ async fn call(state: &State, publisher: &MailboxId, takes_late_hello: bool) -> R
 async fn exchange(
     state: &State,
     publisher: &MailboxId,
-    hello: Option<Hello>,
+    hello: Hello,
     (requests, responses): Streams,
 ) -> Result<Ending, Failure> {
     state.change_health(|health| {
         health.overloaded.set(publisher, false);
-        health.without_latest.set(publisher, hello.is_some_and(|hello| !hello.keeps_latest));
+        health.without_latest.set(publisher, !hello.keeps_latest);
     });
     state.with_link(publisher, |link, queues| link.on_call_started(hello, state.now(), queues));
     // The publisher reads no requests while it waits for this node to read, so neither half may wait for the other.
