@@ -66,7 +66,7 @@ use axum::response::IntoResponse;
 pub use crate::auth::{bearer_token, localhost};
 pub use crate::bridge::Bridge;
 pub use crate::failure::Failure;
-pub use crate::server::{Server, serve, serve_with_stop_timeout};
+pub use crate::server::{Server, serve};
 pub use crate::values::{Empty, Segment};
 #[cfg(feature = "entities")]
 pub use crate::webhook::{JobBody, webhook};

@@ -60,17 +60,6 @@ pub async fn serve(listener: TcpListener, router: Router, stop: impl Future) {
     Server::new().serve(listener, router, stop).await;
 }
 
-/// Like [`serve`], but waits up to `timeout` for the running requests after `stop`.
-///
-/// The [timeout of the bridge](crate::Bridge::timeout) lets each request finish. Your process manager must wait for that
-/// time and for the shutdown of the node, before it kills the process.
-///
-/// # Cancel safety
-/// Dropping the future stops the server too, but does not wait.
-pub async fn serve_with_stop_timeout(listener: TcpListener, router: Router, stop: impl Future, timeout: Duration) {
-    Server::new().stop_timeout(timeout).serve(listener, router, stop).await;
-}
-
 /// The options of [`serve`].
 ///
 /// ```no_run
@@ -100,7 +89,10 @@ impl Server {
         Self { stop_timeout: STOP_TIMEOUT, idle_timeout: IDLE_TIMEOUT }
     }
 
-    /// Sets the time for the running requests after the stop, as [`serve_with_stop_timeout`] does. The default is 5 s.
+    /// Sets the time for the running requests after the stop. The default is 5 s.
+    ///
+    /// With the [timeout of the bridge](crate::Bridge::timeout), each request can finish. Your process manager must wait for
+    /// that time and for the shutdown of the node, before it kills the process.
     pub fn stop_timeout(self, timeout: Duration) -> Self {
         Self { stop_timeout: timeout, ..self }
     }

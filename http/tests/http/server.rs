@@ -10,7 +10,7 @@ use axum::http::request::Parts;
 use axum::response::sse::{Event, Sse};
 use axum::routing::post;
 use distribute::Method;
-use distribute_http::{Bridge, Empty, Failure, Server, serve, serve_with_stop_timeout};
+use distribute_http::{Bridge, Empty, Failure, Server, serve};
 use futures_util::{FutureExt, stream};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};
@@ -127,7 +127,7 @@ async fn request_finishes_within_the_stop_timeout_or_fails_with_its_effect() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let (stop, stopped) = oneshot::channel::<()>();
-    let server = tokio::spawn(serve_with_stop_timeout(listener, router, stopped, kit::secs(40)));
+    let server = tokio::spawn(Server::new().stop_timeout(kit::secs(40)).serve(listener, router, stopped));
     let mut sockets = Vec::new();
     for body in ["39", "99", ""] {
         let mut socket = send_head(address, "work").await;
