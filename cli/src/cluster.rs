@@ -54,7 +54,7 @@ pub(crate) fn unreachable(node: &Contact, error: &ConnectError) -> String {
 pub(crate) enum Unanswered {
     /// The node has no inspection service.
     Off,
-    /// This node, which is the asked one or its forwarder, does not have the query yet.
+    /// This node should forward the query, but does not have it yet.
     Older(NodeName),
     /// The types of its inspection service are unknown to this tool.
     Incompatible,
@@ -84,11 +84,11 @@ impl From<CallError> for Unanswered {
 }
 
 impl Unanswered {
-    /// Recognizes the cause in the text with which a contact of any version reports a failed forwarding.
+    /// Recognizes the cause in the text with which a contact reports a failed forwarding.
     fn forwarded(contact: NodeName, error: String) -> Self {
         match &*error {
             "method cannot be forwarded" => Self::Older(contact),
-            "callee is shutting down" | "callee is draining or shutting down" => Self::Draining,
+            "callee is draining or shutting down" => Self::Draining,
             text if text.starts_with("callee does not serve method") => Self::Off,
             _ => Self::NotForwarded(contact, error),
         }
@@ -99,7 +99,7 @@ impl fmt::Display for Unanswered {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Off => {
-                write!(f, "does not answer: its inspection is off (`Config::inspection`), or its version is older")
+                write!(f, "does not answer: its inspection is off (`Config::inspection`)")
             }
             Self::Older(node) => write!(f, "is left out: {node} has a version of the library without this query"),
             Self::Incompatible => write!(f, "has a newer, incompatible version: update this tool"),
@@ -262,18 +262,6 @@ impl Cluster {
         let Some(contact) = self.forwarder(node) else {
             return Ok(self.node.call(node, method, request).timeout(timeout).await?);
         };
-        self.ask_through(contact, timeout, node, method, request).await
-    }
-
-    /// Lets a member forward a query to another one.
-    pub(crate) async fn ask_through<Q: Message, R: Message>(
-        &self,
-        contact: NodeName,
-        timeout: Duration,
-        node: &NodeName,
-        method: Method<Q, R>,
-        request: Q,
-    ) -> Result<R, Unanswered> {
         let request = Envelope::new(&request).map_err(CallError::from)?;
         let client = match self.is_guest() {
             true => InspectionClient::new(&self.node, GATE),

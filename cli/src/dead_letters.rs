@@ -89,9 +89,7 @@ async fn content(cluster: &Cluster, host: &NodeName, request: LetterRequest) -> 
         Ok(Ok(None)) => return Ok(Err("it is no dead letter any more".to_owned())),
         Ok(Err(reason)) => return Ok(Err(reason)),
         Err(error @ CallError::ResponseTooLarge) => return Ok(Err(explain(&error))),
-        Err(CallError::NoSuchMethod(_)) => {
-            "it hosts queues without `show_dead_letters`, or is too old for --content".to_owned()
-        }
+        Err(CallError::NoSuchMethod(_)) => "it hosts queues without `show_dead_letters`".to_owned(),
         Err(error) => explain(&error),
     };
     Err(Failure::Failed(FAILED, format!("{host}: {reason}")))

@@ -1,6 +1,5 @@
 //! Search for faults: connections from this host to each member, reports of the members, and connections between them.
 
-mod capabilities;
 mod entities;
 mod finding;
 mod guests;
@@ -135,7 +134,6 @@ async fn examine(
     offline::excuse(findings, &offline);
     findings.extend(differences(&reports));
     let inspected: Vec<_> = reports.keys().collect();
-    findings.extend(capabilities::findings(cluster, &reachable, &inspected).await);
     findings.extend(guests::findings(cluster, &inspected).await);
     findings.extend(entities::findings(cluster, &selected).await);
     if selected.is_empty() {

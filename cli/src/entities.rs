@@ -25,10 +25,8 @@ pub(crate) async fn collect(cluster: &Cluster, prefix: &str) -> Result<BTreeMap<
         }
     }
     let mut kinds = BTreeMap::new();
-    for (kind, mut nodes) in hosts {
+    for (kind, nodes) in hosts {
         let Ok(method) = HostStats::method(&kind) else { continue };
-        // Members before 0.1.3 do not forward this query. The other hosts still list such a node.
-        nodes.retain(|node| cluster.is_guest() || cluster.forwarder(node).is_none());
         kinds.insert(kind, each(nodes, async |node| cluster.ask(node, method.clone(), ()).await).await);
     }
     Ok(kinds)

@@ -85,9 +85,7 @@ where
     let reason = match cluster.node.call(host, method, request).timeout(cluster.timeout).await {
         Ok(Ok(response)) => return Ok(response),
         Ok(Err(reason)) => reason,
-        Err(CallError::NoSuchMethod(_)) => {
-            "it hosts queues without `manage_dead_letters`, or is too old for this command".to_owned()
-        }
+        Err(CallError::NoSuchMethod(_)) => "it hosts queues without `manage_dead_letters`".to_owned(),
         Err(error) => explain(&error),
     };
     Err(Failure::Failed(FAILED, format!("{host}: {reason}")))

@@ -80,7 +80,7 @@ async fn remove(cluster: &Cluster, member: &Member, live: &[NodeName]) -> Result
                 Err(error) => Some(format!("{node} {}", Unanswered::from(error))),
                 Ok(result) => Some(format!("{node} refuses: {}", result.err()?)),
             });
-            let off = "on all members that list it, `Config::management` is false or the library is too old for this";
+            let off = "on all members that list it, `Config::management` is false";
             return Err(format!("is not removed: {}", errors.next().as_deref().unwrap_or(off)));
         }
         sleep(SPREAD_DELAY).await;

@@ -10,7 +10,7 @@ use distribute::stats::{Latencies, MethodStats};
 use serde::Serialize;
 
 use crate::access::seconds;
-use crate::cluster::{Cluster, Unanswered, each};
+use crate::cluster::{Cluster, each};
 use crate::output::{Failure, Output, latency};
 use crate::show::answers;
 
@@ -72,12 +72,9 @@ struct Served {
 }
 
 pub(crate) async fn run(cluster: &Cluster, options: &Options, output: &Output) -> Result<(), Failure> {
-    let read = async |node: &NodeName| match cluster.list(node, InspectionClient::METHODS, PageRequest::default()).await
-    {
-        Err(Unanswered::Off) if cluster.ask(node, InspectionClient::ACTIVITY, ()).await.is_ok() => {
-            Err(Unanswered::Older(node.clone()))
-        }
-        methods => Ok((Instant::now(), methods?)),
+    let read = async |node: &NodeName| {
+        let methods = cluster.list(node, InspectionClient::METHODS, PageRequest::default()).await;
+        methods.map(|methods| (Instant::now(), methods))
     };
     let is_selected = !options.nodes.is_empty();
     let (first, first_done) = answers(each(cluster.find_or_live(&options.nodes).await?, read).await, is_selected);

@@ -106,9 +106,6 @@ fn status(overview: &Overview, output: &Output) -> Result<(), Failure> {
             cell(voter.free_size, size),
         ]
     })?;
-    for voter in voters.iter().filter(|voter| voter.free_size.is_some() && voter.state_size.is_none()) {
-        warn(format_args!("note: {} has version 0.1.5, which does not report its sizes", voter.node));
-    }
     let mut done = Ok(());
     for (kind, text) in overview.faults() {
         match kind {

@@ -82,9 +82,7 @@ fn of_host(host: &HostStats, all: &[HostStats]) -> Vec<Finding> {
     if let Some(error) = &host.activation_error {
         let text = format!("cannot activate {error} (failures since its start: {})", counters.failed_activations);
         let advice = "The stored state is unchanged. Deploy a build that can read it, or repair the hook `activated`.";
-        // Hosts of version 0.1.1 report only their last error.
-        let has_unreadable =
-            host.unreadable.map_or_else(|| error.contains("cannot read the stored state"), |keys| keys > 0);
+        let has_unreadable = host.unreadable.is_some_and(|keys| keys > 0);
         let severity = if has_unreadable || counters.activations == 0 { Problem } else { Warning };
         add(severity, "entities-activation-failed", own, text, advice);
     }

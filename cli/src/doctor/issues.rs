@@ -20,9 +20,6 @@ struct Issue<'a> {
 
 impl<'a> Issue<'a> {
     fn all_of(node: &'a NodeInfo) -> Vec<Self> {
-        if node.issue_details.len() != node.issues.len() {
-            return node.issues.iter().map(|text| Self::of_older_node(text)).collect();
-        }
         let issues = node.issues.iter().zip(&node.issue_details).map(|(text, details)| Self {
             text,
             kind: details.kind,
@@ -30,26 +27,6 @@ impl<'a> Issue<'a> {
             error: details.error.as_deref(),
         });
         issues.collect()
-    }
-
-    /// Nodes before 0.1.5 send only the text, which no longer changes.
-    fn of_older_node(text: &'a str) -> Self {
-        let issue = |kind, peers, error| Self { text, kind, peers, error };
-        if let Some(names) = text.strip_prefix("suspected members: ") {
-            return issue(IssueKind::Suspected, names.split(", ").collect(), None);
-        }
-        if let Some(names) = text.strip_prefix("members declared dead within the last minute: ") {
-            return issue(IssueKind::Died, names.split(", ").collect(), None);
-        }
-        if let Some((peer, error)) = text.split_once(" is reachable only through a relay: ") {
-            return issue(IssueKind::Relayed, vec![peer], Some(error));
-        }
-        let kind = match text.strip_prefix("no direct path to ") {
-            Some(fault) if fault.contains(": this host cannot send to ") => IssueKind::CannotSend,
-            Some(fault) if fault.contains(" responds from another address, ") => IssueKind::WrongSource,
-            _ => IssueKind::Other,
-        };
-        issue(kind, Vec::new(), None)
     }
 }
 
@@ -110,8 +87,8 @@ mod tests {
 
     use super::*;
 
-    fn node(name: &str, issue: &str, details: Option<Value>) -> NodeInfo {
-        let mut info = json!({
+    fn node(name: &str, issue: &str, details: Value) -> NodeInfo {
+        let info = json!({
             "id": { "name": format!("{name}@h:1"), "generation": 1 },
             "cluster": "default",
             "version": "",
@@ -119,11 +96,9 @@ mod tests {
             "uptime": Duration::ZERO,
             "ready": true,
             "issues": [issue],
+            "issue_details": [details],
             "limits": [],
         });
-        if let Some(details) = details {
-            info["issue_details"] = json!([details]);
-        }
         serde_json::from_value(info).unwrap()
     }
 
@@ -137,19 +112,19 @@ mod tests {
     fn failed_path_is_reported_only_if_no_finding_names_its_pair() {
         let pair = |subject| Finding::new(Problem, "unreachable-pair", subject, "ping failed", "");
         let mut findings = BTreeSet::from([pair("a@h:1 -> c@h:1"), pair("b@h:1 -> c@h:1")]);
-        let details = json!({ "kind": "NoPath", "peers": ["c@h:1"], "error": "new" });
+        let details = json!({ "kind": "NoPath", "peers": ["c@h:1"], "error": "timeout" });
         let nodes = [
-            node("a", "any text", Some(details.clone())),
-            node("b", "c@h:1 is reachable only through a relay: old", None),
-            node("d", "another text", Some(details)),
+            node("a", "any text", details.clone()),
+            node("b", "a third text", json!({ "kind": "Relayed", "peers": ["c@h:1"], "error": "refused" })),
+            node("d", "another text", details),
         ];
         add(&mut findings, &nodes, &[]);
         assert_eq!(
             summary(&findings),
             [
                 "reported d@h:1: another text",
-                "unreachable-pair a@h:1 -> c@h:1: ping failed (new)",
-                "unreachable-pair b@h:1 -> c@h:1: ping failed (old)",
+                "unreachable-pair a@h:1 -> c@h:1: ping failed (timeout)",
+                "unreachable-pair b@h:1 -> c@h:1: ping failed (refused)",
             ]
         );
     }
@@ -158,7 +133,7 @@ mod tests {
     fn only_an_outage_is_a_problem() {
         let severity = |kind| {
             let mut findings = BTreeSet::new();
-            add(&mut findings, &[node("a", "text", Some(json!({ "kind": kind, "peers": [], "error": null })))], &[]);
+            add(&mut findings, &[node("a", "text", json!({ "kind": kind, "peers": [], "error": null }))], &[]);
             findings.pop_first().unwrap().severity
         };
         assert_eq!(["Outage", "Other"].map(severity), [Problem, Warning]);
@@ -167,10 +142,14 @@ mod tests {
     #[test]
     fn absence_of_excused_members_is_not_reported() {
         let nodes = [
-            node("a", "any text", Some(json!({ "kind": "Died", "peers": ["x@h:1"], "error": null }))),
-            node("b", "suspected members: x@h:1", None),
-            node("c", "suspected members: x@h:1, y@h:1", None),
-            node("d", "a new issue", Some(json!({ "kind": "Later", "peers": ["x@h:1"], "error": null }))),
+            node("a", "any text", json!({ "kind": "Died", "peers": ["x@h:1"], "error": null })),
+            node("b", "suspected members: x@h:1", json!({ "kind": "Suspected", "peers": ["x@h:1"], "error": null })),
+            node(
+                "c",
+                "suspected members: x@h:1, y@h:1",
+                json!({ "kind": "Suspected", "peers": ["x@h:1", "y@h:1"], "error": null }),
+            ),
+            node("d", "a new issue", json!({ "kind": "Later", "peers": ["x@h:1"], "error": null })),
         ];
         let mut findings = BTreeSet::new();
         add(&mut findings, &nodes, &["x@h:1"]);

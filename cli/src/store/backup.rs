@@ -42,9 +42,7 @@ impl From<io::Error> for Miss {
 impl From<CallError> for Miss {
     fn from(error: CallError) -> Self {
         Self::Voter(match error {
-            CallError::NoSuchMethod(_) => {
-                "sends no backup: its `Config::management` is false, or it has version 0.1.5".to_owned()
-            }
+            CallError::NoSuchMethod(_) => "sends no backup: its `Config::management` is false".to_owned(),
             error => Unanswered::from(error).to_string(),
         })
     }

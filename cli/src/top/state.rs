@@ -77,7 +77,7 @@ pub(super) struct Sample {
     pub(super) rtt: Option<Duration>,
     /// `None` if the node did not respond.
     pub(super) counts: Option<Counts>,
-    /// `None` if the node did not respond, or has an older version.
+    /// `None` if the node did not respond.
     pub(super) methods: Option<Vec<MethodStats>>,
 }
 

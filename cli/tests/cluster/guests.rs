@@ -99,7 +99,6 @@ async fn operator_inspects_through_a_gate_until_it_is_revoked() {
     assert_finds(&findings, "not-checked", "ports", "credentials of the cluster");
     assert_finds(&findings, "revocations-differ", other.node().name().as_str(), "older list");
     assert_finds(&findings, "guest-expires", other.node().name().as_str(), "distribute guests");
-    assert!(!texts(&findings, "cause").contains(&"reads-by-position"), "{findings:?}");
     let before = gate.stats().revocations;
     check(&cluster, "guest revoke ann@office --list list", 0, "");
     kit::until("the gate reads its file", || gate.stats().revocations != before).await;
