@@ -26,7 +26,8 @@ class Host:
 class Voter:
     def __init__(self, command, name, is_first_start=False):
         self.name = name
-        self.process = start("env", f"NODE_NAME={name}", f"FIRST_START={str(is_first_start).lower()}", *command)
+        settings = [f"DISTRIBUTE_NODE_NAME={name}", f"FIRST_START={str(is_first_start).lower()}"]
+        self.process = start("env", *settings, *command)
 
     def await_start(self):
         self.url = self.process.stdout.readline().split()[2]

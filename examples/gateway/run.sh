@@ -50,14 +50,15 @@ for node in a b c; do within 20 "$node is ready" responds "$node" "$readiness" 2
 is_healthy a || fail "a does not pass the health check"
 say "All three are ready."
 
-# The aliases, with values as an editor may leave them in a file of variables.
-gateway d 127.0.1.4 NODE_NAME=$'\xef\xbb\xbf"shop@127.0.1.4"\r' SEEDS=$'shop@127.0.1.1, 127.0.1.2\r' NODES="'2' " \
-    COOKIE_FILE="\"$work/cluster.cookie\""
+# Values as an editor may leave them in a file of variables.
+gateway d 127.0.1.4 DISTRIBUTE_NODE_NAME=$'\xef\xbb\xbf"shop@127.0.1.4"\r' DISTRIBUTE_SEEDS=$'shop@127.0.1.1, 127.0.1.2\r' \
+    DISTRIBUTE_BOOTSTRAP_EXPECT="'2' " DISTRIBUTE_COOKIE_FILE="\"$work/cluster.cookie\"" \
+    HTTP_ADDRESS=$'\xef\xbb\xbf"127.0.1.4:8080"\r'
 within 20 "d is ready" responds d "$readiness" 200
 said d 'node=shop@127.0.1.4:4370' || fail "d has another name"
 kill -TERM "${pid[d]}"
 wait "${pid[d]}" || fail "d ended with $?"
-for setting in NODE_NAME= NODES=three SEEDS=a:b COOKIE_FILE= HTTP_ADDRESS=$'\xff' VOTERS=shop DISTRIBUTE_BIND=any; do
+for setting in DISTRIBUTE_BOOTSTRAP_EXPECT=three DISTRIBUTE_SEEDS=a:b HTTP_ADDRESS=$'\xff' VOTERS=shop DISTRIBUTE_BIND=any; do
     gateway d 127.0.1.4 "$setting"
     within 20 "d rejects $setting" said d "error: ${setting%%=*}: "
     ! wait "${pid[d]}" || fail "d ended without an error"

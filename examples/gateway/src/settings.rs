@@ -10,36 +10,16 @@ use std::str::FromStr;
 use distribute::node::NodeBuilder;
 use distribute::{Cookie, Node};
 
-/// Shorter names for some settings of the node, which take precedence. A new program does not need them.
-const ALIASES: [(&str, &str); 7] = [
-    ("NODE_NAME", "DISTRIBUTE_NODE_NAME"),
-    ("SEEDS", "DISTRIBUTE_SEEDS"),
-    ("NODES", "DISTRIBUTE_BOOTSTRAP_EXPECT"),
-    ("BIND_ADDRESS", "DISTRIBUTE_BIND"),
-    ("TUNNEL_ADDRESS", "DISTRIBUTE_LISTEN_FOR_TUNNELS"),
-    ("MEMORY_BUDGET_MIB", "DISTRIBUTE_MEMORY_BUDGET_MIB"),
-    ("COOKIE_FILE", "DISTRIBUTE_COOKIE_FILE"),
-];
-
 /// Returns whether the environment selects a node.
 pub(crate) fn has_node() -> bool {
-    is_any_set(&["NODE_NAME", "DISTRIBUTE_NODE_NAME", "DISTRIBUTE_NODE_FILE"])
+    is_any_set(&["DISTRIBUTE_NODE_NAME", "DISTRIBUTE_NODE_FILE"])
 }
 
-/// Like `Node::from_env`, with the aliases, and with defaults for a try on one machine.
+/// Like `Node::from_env`, with defaults for a try on one machine.
 pub(crate) fn node(default_cookie: impl FnOnce() -> Result<PathBuf, String>) -> Result<NodeBuilder, String> {
-    // The reader would take an empty value as none, and use a default.
-    for alias in ["NODE_NAME", "COOKIE_FILE"] {
-        if text(alias).is_ok_and(|text| text.as_deref() == Some("")) {
-            return Err(format!("{alias}: the value is empty"));
-        }
-    }
     let mut defaults: Vec<(&str, OsString)> = Vec::new();
     if !has_node() {
         defaults.push(("DISTRIBUTE_NODE_NAME", "shop@127.0.0.1".into()));
-    }
-    if is_any_set(&["SEEDS"]) {
-        defaults.push(("DISTRIBUTE_BOOTSTRAP_EXPECT", "1".into()));
     }
     let credentials = [
         "DISTRIBUTE_NODE_FILE",
@@ -48,19 +28,13 @@ pub(crate) fn node(default_cookie: impl FnOnce() -> Result<PathBuf, String>) -> 
         "DISTRIBUTE_CA",
         "DISTRIBUTE_CA_BASE64",
     ];
-    if is_any_set(&["COOKIE_FILE"]) {
-        defaults.push(("DISTRIBUTE_SHARED_SECRETS", "true".into()));
-    } else if !is_any_set(&credentials) {
+    if !is_any_set(&credentials) {
         let path = default_cookie()?;
         Cookie::load_or_generate(&path).map_err(|error| explain(&error))?;
         defaults.push(("DISTRIBUTE_COOKIE_FILE", path.into()));
     }
     let defaults = defaults.into_iter().map(|(name, value)| (name.into(), value));
-    let aliases = ALIASES.into_iter().filter_map(|(alias, name)| Some((name.into(), env::var_os(alias)?)));
-    Node::from_settings(defaults.chain(env::vars_os()).chain(aliases)).map_err(|error| {
-        let alias = ALIASES.into_iter().find(|(alias, name)| error.name() == Some(name) && is_any_set(&[alias]));
-        alias.map_or_else(|| error.to_string(), |(alias, _)| invalid(alias, &error))
-    })
+    Node::from_settings(defaults.chain(env::vars_os())).map_err(|error| error.to_string())
 }
 
 fn is_any_set(names: &[&str]) -> bool {
