@@ -29,7 +29,7 @@ async fn gate_refuses_a_guest_that_asks_for_no_hello_or_ticket() {
 
     let (mut batches, mut receipts) = guest.call_bidi_stream(GATE, protocol::publish("prices"), ()).await.unwrap();
     batches.send(Batch::default()).await.unwrap();
-    assert_matches!(receipts.next().await, Some(Err(CallError::Aborted { reason, .. })) if reason == OLD_GUEST);
+    assert_matches!(receipts.next().await, Some(Err(CallError::StreamInterrupted { reason, .. })) if reason == OLD_GUEST);
 }
 
 #[tokio::test(start_paused = true)]
