@@ -147,12 +147,12 @@ mod tests {
         let severity = |unreadable, activations| {
             let mut host = healthy();
             host.activation_error = Some("\"a\": cannot read the stored state".to_owned());
-            host.unreadable = unreadable;
+            host.unreadable = Some(unreadable);
             host.counters.activations = activations;
             of_host(&host, &[])[0].severity
         };
-        assert_eq!([severity(Some(1), 5), severity(None, 5), severity(Some(0), 0)], [Problem; 3]);
-        assert_eq!(severity(Some(0), 5), Warning);
+        assert_eq!([severity(1, 5), severity(0, 0)], [Problem; 2]);
+        assert_eq!(severity(0, 5), Warning);
     }
 
     #[test]
