@@ -3,13 +3,13 @@
 #
 #   laptop ── tinyproxy ══ 20 Mbit/s, round trip 40 ms ══ nginx ── tunnel servers a, b ── UDP ── members c to g
 #
-# The members c to g run the released versions. The laptop and each member call each other continuously, while the
+# The members c to g run the previous release. The laptop and each member call each other continuously, while the
 # proxy and the servers fail and UDP comes and goes. No call between live nodes may fail, and none of their sessions may
 # end. The script prints the longest wait of each scenario. It also checks the tool, the errors of tunnels, and IPv6.
 #
-#   examples/tunnel.sh                  builds the releases first; `RELEASED=VERSION` selects one
-#   examples/tunnel.sh --no-build       the releases are built
-#   examples/tunnel.sh --no-releases    all members run today's version
+#   examples/tunnel.sh                 builds the previous release first
+#   examples/tunnel.sh --no-build      that release is built
+#   examples/tunnel.sh --no-release    all members run today's version
 #
 # Needs iproute2, nftables, nginx, tinyproxy, OpenSSL 3, Python, the history of the repository, and root or user
 # namespaces. Exits with 0 if all results are as expected, and with 77 if the machine does not allow the test.
@@ -19,7 +19,7 @@ cd "$(dirname "$0")/.."
 if [ "${1-}" != --inside ]; then
     require tinyproxy tinyproxy-bin
     require_office
-    [[ ${1-} = --no-build || ${1-} = --no-releases ]] || tests/compat/check.sh build || exit
+    [[ ${1-} = --no-build || ${1-} = --no-release ]] || tests/compat/check.sh build || exit
     PROGRAMS=${PROGRAMS:-$(.ci/build)} || exit
     export PROGRAMS
     isolate examples/tunnel.sh --inside "$@"
@@ -27,12 +27,10 @@ fi
 
 . examples/common/cluster.sh
 
-# The folders with the programs of the members c to g.
-builds=()
-for version in $(grep -F -- "${RELEASED-}" tests/compat/releases | cut -d ' ' -f 1 | tac); do
-    builds+=("${CARGO_TARGET_DIR:-target}/compat/$version/bin")
-done
-[ "${2-}" != --no-releases ] || builds=("$PROGRAMS")
+# The folder with the programs of the members c to g.
+read -r version _ <tests/compat/previous-release
+released=${CARGO_TARGET_DIR:-target}/compat/$version/bin
+[ "${2-}" != --no-release ] || released=$PROGRAMS
 tool=$PROGRAMS/distribute
 password=correct-horse-battery
 proxy=http://ann:$password@192.168.1.1:3128
@@ -53,8 +51,7 @@ END
     within 20 "the proxy listens" is_listening office 3128
 }
 
-# launch WORD HOST DIRECTORY NAME OPTION..: starts the program of tests/compat/node, which exists for each release, and waits until
-# the node is ready.
+# launch WORD HOST DIRECTORY NAME OPTION..: starts the program of tests/compat/node, and waits until the node is ready.
 launch() {
     local node=$1 host=$2 program=$3/compat-node
     rm -f "$work/$node".{in,out}
@@ -135,12 +132,7 @@ start_cluster() {
     "$tool" cookie new "$work/cookie" >/dev/null
     launch_server a
     launch_server b "join=${name[a]}"
-    # The releases take turns, from the newest one.
-    number=0
-    for node in c d e f g; do
-        launch_member $node "${builds[number % ${#builds[@]}]}" "join=${name[a]}"
-        number=$((number + 1))
-    done
+    for node in c d e f g; do launch_member $node "$released" "join=${name[a]}"; done
 }
 
 join_laptop() {
@@ -149,7 +141,7 @@ join_laptop() {
     HTTPS_PROXY=$proxy launch laptop laptop "$PROGRAMS" laptop@192.168.1.2 "tunnel=$ingress/tunnel"
     say "join through proxy and ingress: ready after $(($(now_ms) - start)) ms"
     for node in "${members[@]}"; do tell laptop pauses start calls "${name[$node]}"; done
-    # Released members cannot reach an outbound-only node before it has connected to them or to its relays.
+    # The members call back once the laptop has connected to each of them.
     tell laptop pauses wait
     for node in "${members[@]}"; do tell "$node" pauses start calls "${name[laptop]}"; done
     report "first calls"

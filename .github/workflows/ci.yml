@@ -33,7 +33,7 @@ jobs:
         env:
           FORBID_SKIPS: "1"
 
-  # Each night selects all groups of steps of `.ci/long`, and each change the checks against the newest release.
+  # Each night selects all groups of steps of `.ci/long`, and each change the checks against the previous release.
   groups:
     runs-on: ubuntu-24.04
     timeout-minutes: 5
@@ -48,8 +48,7 @@ jobs:
             .ci/long --list | cut -d ' ' -f 1 | sed -E '/^(compat|searches):/!s/:.*//' | cut -d : -f 1,2 | sort -u |
               grep -vxE 'compat:(feeds|bridge)' # parts of `compat:processes`
           else
-            newest=$(tail -n 1 tests/compat/releases | cut -d ' ' -f 1)
-            printf '%s\n' "programs:$newest" "compat:processes:$newest" "compat:voters:$newest"
+            printf '%s\n' programs compat:processes compat:voters
           fi >"$RUNNER_TEMP/names"
           echo "names=$(jq --raw-input . "$RUNNER_TEMP/names" | jq --slurp --compact-output .)" >>"$GITHUB_OUTPUT"
 
@@ -64,7 +63,7 @@ jobs:
     steps:
       - uses: actions/checkout@v6
         with:
-          fetch-depth: 0 # contains the released commits
+          fetch-depth: 0 # contains the previous release
       - uses: dtolnay/rust-toolchain@1.100.1
         with:
           components: clippy
@@ -100,20 +99,7 @@ jobs:
           fetch-depth: 0
       - uses: dtolnay/rust-toolchain@stable
       - run: cargo install --locked cargo-semver-checks
-      # `--release-type minor` forbids breaking changes, whatever the version number says. `internals` is not public.
-      - name: Compare the API with each release
-        run: |
-          # compare PACKAGE OPTION..
-          compare() { cargo semver-checks --package "$1" --baseline-rev "$commit" --release-type minor "${@:2}"; }
-          for commit in $(cut -d ' ' -f 2 tests/compat/releases); do
-            for features in aws-lc-rs,guests,macros,metrics,sim,srv,tower,tunnel aws-lc-rs,macros ring; do
-              compare distribute --only-explicit-features --features "$features"
-            done
-          done
-          # The newest release has the API of all earlier ones.
-          compare distribute-entities --default-features --features guests,metrics,postgres,replicated
-          compare distribute-feeds --default-features --features guests,metrics
-          compare distribute-http --default-features --features entities,feeds
+      - run: tests/compat/check.sh api
 
   ring:
     runs-on: ubuntu-24.04

@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::io::{BufRead, BufReader};
+use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, SystemTime};
 
@@ -12,6 +13,9 @@ use kit::process::Process;
 use serde_json::Value;
 
 use crate::Cluster;
+
+#[path = "../../../tests/compat/tests/releases.rs"]
+mod releases;
 
 const YEAR: Duration = Duration::from_secs(31_557_600);
 
@@ -203,15 +207,29 @@ fn concurrent_commands_lose_no_certificate() {
 
 #[tokio::test]
 async fn stored_authority_and_node_files_still_work() {
+    let files = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/compat/files");
+    use_stored_authority(&files.join("authority-1")).await;
+    for (_, release) in releases::saved(files).into_iter().filter(|(version, _)| *version >= [0, 1, 6]) {
+        use_stored_authority(&release.join("authority")).await;
+    }
+}
+
+/// `tests/compat/files/README.md` describes the folder.
+async fn use_stored_authority(stored: &Path) {
+    println!("-- {}", stored.display());
     let cluster = Cluster::new();
-    let stored = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/compat/files/authority-1");
     for entry in fs::read_dir(stored).unwrap().map(Result::unwrap) {
         // A temporary file is private.
         let copy = tempfile::NamedTempFile::new_in(&cluster.directory).unwrap();
         fs::write(&copy, fs::read(entry.path()).unwrap()).unwrap();
         copy.persist(cluster.file(entry.file_name().to_str().unwrap())).unwrap();
     }
-    assert_eq!(cluster.start("eve.txt").await.name().local(), "eve");
+    let eve = cluster.start("eve.txt").await;
+    assert_eq!(eve.name().local(), "eve");
+    fs::write(cluster.file("cookie"), cluster.read("eve.txt").split_once("DISTRIBUTE_COOKIE=").unwrap().1).unwrap();
+    let cookie = Cookie::load(cluster.file("cookie")).unwrap();
+    let member = Node::member("member@127.0.0.1:0", cookie).cluster("shop").start().await.unwrap();
+    eve.connect(member.name()).timeout(crate::PATIENCE).await.unwrap();
 
     cluster.ok(&format!("node new {} --authority . --out cloud.node", reserve_name("cloud")));
     let (relay, _) = cluster.start_relay(&["cloud.node"]);
@@ -223,4 +241,14 @@ async fn stored_authority_and_node_files_still_work() {
     // Otherwise that node would find its own certificate in the list, and not start.
     fs::remove_file(cluster.file("revoked.pem")).unwrap();
     assert_eq!(connect("bob.txt").await, Err(ConnectError::Auth(AuthError::Revoked)));
+
+    // The next list also has the stored revocation.
+    cluster.ok("node revoke ann@laptop --authority .");
+    cluster.ok(&format!("node new {} --authority . --out next.node", reserve_name("next")));
+    let (relay, _) = cluster.start_relay(&["next.node"]);
+    fs::remove_file(cluster.file("revoked.pem")).unwrap();
+    for file in ["ann.txt", "bob.txt"] {
+        let result = cluster.start(file).await.connect(&relay.name).timeout(crate::PATIENCE).await;
+        assert_eq!(result, Err(ConnectError::Auth(AuthError::Revoked)), "{file}");
+    }
 }

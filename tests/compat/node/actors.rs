@@ -66,7 +66,6 @@ pub(crate) async fn run(node: &Node, words: &[&str]) -> Result {
         Ok(size) => json!(size),
         Err(CallError::Timeout(_)) => json!("timeout"),
         Err(CallError::MailboxClosed(_)) => json!("closed"),
-        #[cfg(feature = "since-0-1-1")]
         Err(CallError::NoReply) => json!("no reply"),
         Err(CallError::Panicked) => json!("panicked"),
         Err(error) => return Err(error.into()),

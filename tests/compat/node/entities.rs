@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use distribute::{Message, Node, NodeName};
-#[cfg(feature = "since-0-1-2")]
 use distribute_entities::store::{export, import};
-use distribute_entities::{Entities, EntityContext, RemoteStore, SqliteStore, entity};
+use distribute_entities::{Entities, EntityContext, RemoteStore, SqliteStore, Watch, entity};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
+use tokio::sync::Mutex;
 use tokio::task::JoinSet;
 
 use crate::stores::with_store;
@@ -16,6 +16,9 @@ use crate::{LONG, Result};
 
 /// With this many keys, each of two hosts has some.
 const KEYS: u64 = 40;
+
+/// The watch of the command `await`, which stays open.
+static WATCH: Mutex<Option<Watch<Vec<String>>>> = Mutex::const_new(None);
 
 #[derive(Default, Serialize, Deserialize, Message)]
 #[message(tag = "compat.journal")]
@@ -79,27 +82,35 @@ pub(crate) async fn run(node: &Node, words: &[&str]) -> Result {
             let earlier = journals.get("annotated").annotate(details.parse().ok()).timeout(LONG).await;
             return Ok(json!(earlier.unwrap_or_else(|error| error.to_string())));
         }
-        #[cfg(feature = "since-0-1-2")]
-        ["watch"] => {
+        // Makes changes, and waits until a watch has shown each one.
+        ["watch", count] => {
             let journal = journals.get("watched");
-            let mut watch = journal.read().watch();
+            let mut watch = journal.lines().watch();
             watch.next().await.ok_or("no result")??;
-            journal.append("seen".to_owned()).timeout(LONG).await?;
-            return Ok(json!(watch.next().await.ok_or("no change")??.1));
+            for number in 0..count.parse::<u32>()? {
+                journal.append(number.to_string()).timeout(LONG).await?;
+                wait_for_line(&mut watch, &number.to_string()).await?;
+            }
         }
-        #[cfg(feature = "since-0-1-2")]
+        ["await", line] => {
+            let mut watch = WATCH.lock().await;
+            wait_for_line(watch.get_or_insert_with(|| journals.get(0).lines().watch()), line).await?;
+        }
+        ["backup", target] => SqliteStore::open_existing("entities.db").await?.backup(target).await?,
+        // Returns the error.
+        ["try-open", file] => {
+            return Ok(json!(SqliteStore::open_existing(file).await.err().map(|error| error.to_string())));
+        }
         ["export", kind, ref store @ ..] => {
             let mut bytes = Vec::new();
             let count = with_store!(node, store, |store| export(&store, kind, &mut bytes, |_| {}).await?);
             std::fs::write(format!("{kind}.export"), bytes)?;
             return Ok(json!(count));
         }
-        #[cfg(feature = "since-0-1-2")]
         ["import", kind, ref store @ ..] => {
             let bytes = std::fs::read(format!("{kind}.export"))?;
             return Ok(json!(with_store!(node, store, |store| import(&store, kind, &bytes[..], |_| {}).await?)));
         }
-        #[cfg(feature = "since-0-1-2")]
         ["check-complete-store"] => crate::own_store::complete::check().await,
         ["delete"] => {
             let calls = (0..KEYS).map(|key| journals.get(key).delete().timeout(LONG).into_future());
@@ -121,4 +132,9 @@ pub(crate) async fn run(node: &Node, words: &[&str]) -> Result {
         _ => panic!("unknown command {words:?}"),
     }
     Ok(Value::Null)
+}
+
+async fn wait_for_line(watch: &mut Watch<Vec<String>>, line: &str) -> Result<()> {
+    while watch.next().await.ok_or("the watch has ended")??.last().is_none_or(|last| last != line) {}
+    Ok(())
 }

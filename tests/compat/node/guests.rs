@@ -21,11 +21,12 @@ impl Guests {
     pub(crate) async fn run(&mut self, member: &Node, words: &[&str]) -> Result {
         let guest = || self.guest.as_ref().ok_or("no guest");
         match *words {
-            ["gate"] => Ok(json!(self.gate.insert(open_gate(member).await?).node().name())),
-            // Returns the refusal of the gate, if there is one.
-            ["connect", file, gate] => {
+            ["gate", name] => Ok(json!(self.gate.insert(open_gate(member, name).await?).node().name())),
+            // Returns the refusal of a gate, if there is one.
+            ["connect", file, ref gates @ ..] => {
                 let builder = Node::guest(GuestCredential::load(file)?).bind("127.0.0.1:0".parse()?);
-                let guest = self.guest.insert(builder.join(gate).start().await?);
+                let guest =
+                    self.guest.insert(gates.iter().fold(builder, |builder, gate| builder.join(*gate)).start().await?);
                 let report = guest.join_report().timeout(LONG).await;
                 Ok(json!(report.failed().next().map(|(_, error)| format!("{error:?}"))))
             }
@@ -49,8 +50,8 @@ impl Guests {
     }
 }
 
-async fn open_gate(member: &Node) -> Result<Gate> {
-    let builder = member.gate("gate@127.0.0.1:0", Cookie::load("guests.cookie")?);
+async fn open_gate(member: &Node, name: &str) -> Result<Gate> {
+    let builder = member.gate(name, Cookie::load("guests.cookie")?);
     let gate = builder.revocation_file("revoked.txt").start().await?;
     PRICES.allow_publishing(&gate, |_| ["**"])?;
     PRICES.allow_subscribing(&gate, |_| ["**"])?;

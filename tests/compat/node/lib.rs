@@ -1,47 +1,31 @@
-//! A node that the tests control. It is built against each released library and against the current one, so it may use
-//! newer API only with the feature of that version, such as `since-0-1-1`.
+//! A node that the tests control. It is built against the previous release and against the current library, so it may use
+//! only the API that both have.
 //!
 //! Each line of standard input is a command, and each line of standard output is its result as JSON. A command panics
 //! if it sees a wrong result. Commands wait without a time limit, because the tests have one.
 
 mod actors;
-#[cfg(feature = "since-0-1-4")]
 mod bridge;
 mod casts;
-#[cfg(feature = "since-0-1-4")]
 mod delays;
-#[cfg(feature = "since-0-1-1")]
 mod entities;
-#[cfg(feature = "since-0-1-3")]
 mod feeds;
-#[cfg(feature = "since-0-1-3")]
 mod guests;
-#[cfg(feature = "since-0-1-5")]
 mod keys;
 mod load;
-#[cfg(feature = "since-0-1-2")]
 mod named;
 mod names;
-#[cfg(feature = "since-0-1-1")]
 mod own_store;
-#[cfg(feature = "since-0-1-4")]
 mod pages;
 mod pauses;
-#[cfg(feature = "since-0-1-3")]
 mod queues;
 #[cfg(feature = "replicated")]
 mod replicated;
-#[cfg(feature = "since-0-1-1")]
 mod request_streams;
-#[cfg(feature = "since-0-1-1")]
 mod shapes;
 mod stored;
-#[cfg(feature = "since-0-1-1")]
 mod stores;
-mod streams;
-#[cfg(feature = "since-0-1-3")]
 mod supervisors;
-#[cfg(feature = "since-0-1-2")]
 mod timers;
 mod traffic;
 mod types;
@@ -110,19 +94,12 @@ async fn start(name: &str, options: &[String]) -> Result<Node> {
             ("join", seed) => builder.join(seed),
             ("expect", nodes) => builder.bootstrap_expect(nodes.parse()?),
             ("votes", directory) => builder.vote_dir(directory),
-            #[cfg(feature = "since-0-1-2")]
-            ("strict-if-known", _) => builder.strict_names(),
-            #[cfg(not(feature = "since-0-1-2"))]
-            ("strict-if-known", _) => builder,
-            #[cfg(feature = "since-0-1-2")]
+            ("strict-names", _) => builder.strict_names(),
             ("zone", zone) => builder.zone(zone),
             ("client", _) => builder.client(),
             ("outbound-only", _) => builder.outbound_only(),
-            #[cfg(feature = "since-0-1-2")]
             ("tunnel", url) => builder.tunnel(url),
-            #[cfg(feature = "since-0-1-2")]
             ("listen-for-tunnels", address) => builder.listen_for_tunnels(address.parse()?),
-            #[cfg(feature = "since-0-1-2")]
             ("tunnel-only", _) => {
                 config.relay.tunnel_only = true;
                 builder
@@ -159,11 +136,8 @@ struct Program {
     names: names::Names,
     load: load::Load,
     pauses: pauses::Pauses,
-    #[cfg(feature = "since-0-1-3")]
     feeds: feeds::Feeds,
-    #[cfg(feature = "since-0-1-3")]
     guests: guests::Guests,
-    #[cfg(feature = "since-0-1-4")]
     pages: pages::Pages,
     monitors: HashMap<String, Monitor>,
     election: Option<Election>,
@@ -177,11 +151,8 @@ impl Program {
             names: names::Names::new(&node),
             load: load::Load::new(&node),
             pauses: pauses::Pauses::new(&node),
-            #[cfg(feature = "since-0-1-3")]
             feeds: feeds::Feeds::default(),
-            #[cfg(feature = "since-0-1-3")]
             guests: guests::Guests::default(),
-            #[cfg(feature = "since-0-1-4")]
             pages: pages::Pages::default(),
             monitors: HashMap::new(),
             election: None,
@@ -198,34 +169,19 @@ impl Program {
             ["casts", "serve"] => casts::serve(node)?,
             ["casts", "pile-up", callee] => return Ok(json!(casts::pile_up(node, &callee.parse()?).await?)),
             ["types", ref words @ ..] => return types::run(node, words).await,
-            ["streams", ref words @ ..] => return streams::run(node, words).await,
-            #[cfg(feature = "since-0-1-1")]
             ["request-streams", ref words @ ..] => return request_streams::run(node, words).await,
-            #[cfg(feature = "since-0-1-1")]
             ["entities", ref words @ ..] => return entities::run(node, words).await,
-            #[cfg(feature = "since-0-1-1")]
             ["shapes", ref words @ ..] => return shapes::run(node, words).await,
-            #[cfg(feature = "since-0-1-2")]
             ["timers", ref words @ ..] => return timers::run(node, words).await,
-            #[cfg(feature = "since-0-1-3")]
             ["queues", ref words @ ..] => return queues::run(node, words).await,
-            #[cfg(feature = "since-0-1-2")]
             ["named", ref words @ ..] => return named::run(node, words).await,
-            #[cfg(feature = "since-0-1-2")]
             ["tunnel-address"] => return Ok(json!(node.tunnel_addr())),
-            #[cfg(feature = "since-0-1-3")]
             ["feeds", ref words @ ..] => return self.feeds.run(node, words).await,
-            #[cfg(feature = "since-0-1-3")]
             ["guests", ref words @ ..] => return self.guests.run(node, words).await,
-            #[cfg(feature = "since-0-1-3")]
             ["supervisors", ref words @ ..] => return supervisors::run(node, words).await,
-            #[cfg(feature = "since-0-1-4")]
             ["bridge", ref words @ ..] => return bridge::run(node, words).await,
-            #[cfg(feature = "since-0-1-4")]
             ["delays", ref words @ ..] => return delays::run(node, words).await,
-            #[cfg(feature = "since-0-1-4")]
             ["pages", ref words @ ..] => return self.pages.run(node, words).await,
-            #[cfg(feature = "since-0-1-5")]
             ["keys", ref words @ ..] => return keys::run(node, words).await,
             #[cfg(feature = "replicated")]
             ["replicated", ref words @ ..] => return replicated::run(node, words).await,
@@ -257,7 +213,6 @@ impl Program {
                 return Ok(match peer.and_then(|peer| peer.route) {
                     Some(Route::Direct) => json!("direct"),
                     Some(Route::Relayed { relay, .. }) => json!(relay),
-                    #[cfg(feature = "since-0-1-2")]
                     Some(Route::Tunnelled { server }) => json!(format!("tunnelled by {server}")),
                     _ => Value::Null,
                 });

@@ -96,8 +96,6 @@ impl Load {
                 std::mem::take(&mut self.tasks).join_all().await;
                 let registry = node.stats().registry;
                 assert_eq!(registry.lost, 0, "names had two owners");
-                // Earlier versions also count a grant of the lock that overtakes the news of its release.
-                #[cfg(feature = "since-0-1-3")]
                 assert_eq!(registry.conflicts, 0, "a handover counts as a conflict");
                 return Ok(json!(*context.progress.borrow()));
             }

@@ -1,6 +1,5 @@
-//! A store as a user writes it: with only the four methods of 0.1.1, and with literals of its structs.
+//! A store as a user writes it: with only the four required methods, and with literals of its structs.
 
-#[cfg(feature = "since-0-1-2")]
 pub(crate) mod complete;
 
 use std::collections::{BTreeMap, HashMap};

@@ -1,34 +1,24 @@
 //! Hosts, senders and workers of a queue.
 
+use std::collections::BTreeMap;
+use std::sync::LazyLock;
+use std::time::Duration;
+
 use distribute::{Message, Node};
-use distribute_entities::queue::Consumer;
+use distribute_entities::queue::{Consumer, JobError};
 use distribute_entities::{Entities, EntityContext, LocalOutbox, Queue, Queues, SqliteStore, entity};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
+use tokio::sync::watch;
 
 use crate::stores::with_store;
 use crate::{LONG, Result};
 
 pub(crate) const LINES: Queue<String> = Queue::new("compat.lines");
+const DOOMED: Queue<String> = Queue::new("compat.doomed");
 
-/// The journal of a later build, which also sends.
-#[derive(Default, Serialize, Deserialize, Message)]
-#[message(tag = "compat.journal")]
-struct Journal {
-    lines: Vec<String>,
-    details: Vec<Value>,
-}
-
-#[entity]
-impl Journal {
-    #[idempotent]
-    fn announce(&mut self, context: &EntityContext, line: String) {
-        if !self.lines.contains(&line) {
-            context.send(LINES, "key", &line);
-            self.lines.push(line);
-        }
-    }
-}
+/// The jobs of the command `work`, by their position.
+static WORKED: LazyLock<watch::Sender<BTreeMap<u64, String>>> = LazyLock::new(watch::Sender::default);
 
 /// A kind that no other command uses.
 #[derive(Default, Serialize, Deserialize, Message)]
@@ -51,22 +41,18 @@ async fn outbox(node: &Node) -> Result<LocalOutbox> {
     Ok(LocalOutbox::open(node, SqliteStore::open("outbox.db").await?).await?)
 }
 
-/// Returns the text of the error for the commands that a store can refuse.
 pub(crate) async fn run(node: &Node, words: &[&str]) -> Result {
     let queues = Queues::new(node);
-    let journals = Entities::<Journal>::new(node);
     let senders = Entities::<Sender>::new(node);
     match *words {
-        ["host", ref store @ ..] => {
-            let hosted = with_store!(node, store, |store| queues.host(store)).await;
-            return Ok(json!(hosted.err().map(|error| error.to_string())));
-        }
-        ["host-journals", ref store @ ..] => with_store!(node, store, |store| journals.host(store)).await?,
+        ["host", ref store @ ..] => with_store!(node, store, |store| queues.host(store)).await?,
         ["send", line] => queues.send(LINES, "key", &line.to_owned()).timeout(LONG).await?,
-        ["announce", line] => {
-            let announced = journals.get(0).announce(line.to_owned()).timeout(LONG).await;
-            return Ok(json!(announced.err().map(|error| error.to_string())));
+        ["send-later", line] => queues.send(LINES, "key", &line.to_owned()).delay(100 * LONG).timeout(LONG).await?,
+        ["send-if-new", line] => {
+            return Ok(json!(queues.send(LINES, "key", &line.to_owned()).id(line).timeout(LONG).if_new().await?));
         }
+        ["cancel"] => return Ok(json!(queues.consumer(LINES, "reader").cancel("key").await?)),
+        ["purge"] => return Ok(json!(queues.consumer(LINES, "reader").purge().await?)),
         ["host-senders", ref store @ ..] => with_store!(node, store, |store| senders.host(store)).await?,
         ["post", line] => senders.get(0).post(line.to_owned()).timeout(LONG).await?,
         ["store-locally", line] => outbox(node).await?.send(LINES, "key", &line.to_owned()).timeout(LONG).await?,
@@ -87,7 +73,7 @@ pub(crate) async fn run(node: &Node, words: &[&str]) -> Result {
         ["receive", last] => {
             let (sender, mut received) = tokio::sync::mpsc::unbounded_channel();
             let worker = tokio::spawn(queues.consumer(LINES, "reader").run(async move |job| sender.send(job)));
-            let mut jobs = std::collections::BTreeMap::new();
+            let mut jobs = BTreeMap::new();
             while jobs.values().all(|line| line != last) {
                 let job = received.recv().await.ok_or("the worker has ended")?;
                 jobs.insert(job.position, job.value);
@@ -95,26 +81,57 @@ pub(crate) async fn run(node: &Node, words: &[&str]) -> Result {
             worker.abort();
             return Ok(jobs.into_values().collect());
         }
-        #[cfg(feature = "since-0-1-4")]
-        ["try", operation, line] => {
-            let line = line.to_owned();
-            let delay = std::time::Duration::from_secs(3);
-            let send = || queues.send(LINES, "key", &line).timeout(LONG);
-            let result = match operation {
-                "delay" => send().delay(delay).await,
-                "delay-locally" => outbox(node).await?.send(LINES, "key", &line).delay(delay).await,
-                "if-new" => send().if_new().await.map(drop),
-                "cancel" => queues.consumer(LINES, "reader").cancel("key").await.map(drop),
-                "purge" => queues.consumer(LINES, "reader").purge().await.map(drop),
-                _ => panic!("unknown operation {operation:?}"),
-            };
-            return Ok(json!(result.err().map(|error| format!("{error:?}"))));
+        // Starts a worker that runs until the process ends.
+        ["work", consumer] => {
+            let consumer = queues.consumer(LINES, consumer);
+            consumer.create().await?;
+            tokio::spawn(consumer.run(async |job| {
+                WORKED.send_modify(|lines| drop(lines.insert(job.position, job.value)));
+                Ok::<_, JobError>(())
+            }));
+        }
+        // Returns all lines of that worker, once it has had this one.
+        ["await", last] => {
+            let mut worked = WORKED.subscribe();
+            let lines = worked.wait_for(|lines| lines.values().any(|line| line == last)).await?;
+            return Ok(lines.values().cloned().collect());
+        }
+        ["fail-in-each-way"] => fail_in_each_way(&queues).await?,
+        // Returns the cause of each of these dead letters.
+        ["causes"] => {
+            let mut letters = queues.consumer(DOOMED, "failing").dead_letters();
+            let mut causes = BTreeMap::new();
+            while let Some(letter) = letters.next().await.transpose()? {
+                causes.insert(letter.value?, letter.cause);
+            }
+            return Ok(json!(causes));
         }
         ["hang"] => hang(queues.consumer(LINES, "reader")).await,
         ["backlog", consumer] => return Ok(json!(queues.stats(LINES).await?.consumers[consumer].backlog)),
         _ => panic!("unknown command {words:?}"),
     }
     Ok(Value::Null)
+}
+
+/// Leaves a dead letter for each way in which a handler can fail.
+async fn fail_in_each_way(queues: &Queues) -> Result<()> {
+    let ways = ["error", "permanent", "panic", "timeout"];
+    for way in ways {
+        queues.send(DOOMED, way, &way.to_owned()).timeout(LONG).await?;
+    }
+    let consumer = queues.consumer(DOOMED, "failing").attempts(1).timeout(Duration::from_secs(2));
+    let worker = tokio::spawn(consumer.run(async |job| -> std::result::Result<(), JobError> {
+        match &*job.value {
+            "error" => Err(JobError::new("planned")),
+            "permanent" => Err(JobError::permanent("planned")),
+            // Bypasses the panic hook, which ends the process.
+            "panic" => std::panic::resume_unwind(Box::new("planned")),
+            _ => std::future::pending().await,
+        }
+    }));
+    while consumer.stats().await?.is_none_or(|stats| stats.dead_letters < ways.len() as u64) {}
+    worker.abort();
+    Ok(())
 }
 
 /// Returns when a job has started that never ends.

@@ -2,7 +2,7 @@
 
 use distribute::membership::HealthIssue;
 use distribute::{Bytes, Message, Method, Node, NodeName};
-use distribute_entities::store::{Change, Store, conformance};
+use distribute_entities::store::{BATCH_SIZE, Change, Store, conformance};
 use distribute_entities::{ReplicatedStore, SqliteStore, StoreError};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -54,8 +54,16 @@ pub(crate) async fn run(node: &Node, words: &[&str]) -> Result {
                 STORE.set(store.unwrap()).unwrap();
             });
         }
+        // Returns the error of a file that must not vote.
+        ["try-open", path, ref voters @ ..] => {
+            let voters = voters.iter().map(|name| name.parse::<NodeName>().unwrap());
+            let store = ReplicatedStore::open_existing(node, path, voters).await;
+            return Ok(json!(store.err().map(|error| error.to_string())));
+        }
         ["wait"] => drop(store().await),
-        ["put", name] => put(&store().await, name).await?,
+        ["put", name] => put(&store().await, KIND, name, name.to_owned().into()).await?,
+        // The entry exceeds the largest request, so the leader sends it in parts.
+        ["put-large", name] => put(&store().await, "compat.large", name, vec![7; BATCH_SIZE + 1].into()).await?,
         ["rows"] => return row_names(&store().await).await,
         // Runs each operation of a store.
         ["conform"] => {
@@ -83,10 +91,10 @@ pub(crate) async fn run(node: &Node, words: &[&str]) -> Result {
 }
 
 /// Creates a row. A write whose leader is lost may have had its effect, so a repetition may find the row.
-async fn put(store: &ReplicatedStore, name: &str) -> Result<()> {
-    let changes = [Change { name: name.to_owned(), version: 0, value: Some(Bytes::from(name.to_owned())) }];
+async fn put(store: &ReplicatedStore, kind: &str, name: &str, value: Bytes) -> Result<()> {
+    let changes = [Change { name: name.to_owned(), version: 0, value: Some(value) }];
     loop {
-        match store.swap(KIND, &changes).await {
+        match store.swap(kind, &changes).await {
             Err(StoreError::Unavailable(_)) => {}
             result => return Ok(result.map(drop)?),
         }

@@ -52,7 +52,7 @@ async fn echo(mut requests: RequestStream<Bytes>, mut responses: StreamSender<By
 }
 
 pub(crate) async fn run(node: &Node, words: &[&str]) -> Result {
-    let [callee, has_early_end] = *words else {
+    let [callee] = *words else {
         node.serve(PipesServer::new(())).await?;
         return Ok(Value::Null);
     };
@@ -71,21 +71,17 @@ pub(crate) async fn run(node: &Node, words: &[&str]) -> Result {
         requests.send(payload(size)).await?;
         assert!(responses.next().await == Some(Ok(payload(size))));
     }
-    // Version 0.1.2 returns idle credit within this time, with frames that older nodes reject.
+    // An idle stream returns its credit within this time.
     assert!(timeout(Duration::from_secs(7), responses.next()).await.is_err());
     requests.send(payload(100_000)).await?;
     assert!(responses.next().await == Some(Ok(payload(100_000))));
     requests.finish()?;
     assert_eq!(responses.next().await, None);
 
-    // The responses end before their handler only if both nodes support that.
+    // The responses end before their handler.
     let (requests, mut responses) = pipes.close_first().await?;
     assert_eq!(responses.next().await, Some(Ok("bye".into())));
-    if has_early_end.parse()? {
-        assert_eq!(responses.next().await, None);
-    } else {
-        assert!(timeout(Duration::from_millis(200), responses.next()).await.is_err());
-    }
+    assert_eq!(responses.next().await, None);
     requests.finish()?;
     assert_eq!(responses.next().await, None);
 

@@ -23,14 +23,12 @@ pub(crate) fn run(words: &[&str]) -> Result {
         }
         ["write-envelopes"] => samples(&Files::Write)?,
         ["read-envelopes"] => samples(&Files::Read)?,
-        #[cfg(feature = "since-0-1-2")]
         ["write-config"] => {
             let mut config = distribute::Config::wan();
             config.call_timeout = Duration::from_millis(90_500);
             config.memory_budget = Some(256 << 20);
             fs::write("config.json", serde_json::to_string_pretty(&config)? + "\n")?;
         }
-        #[cfg(feature = "since-0-1-2")]
         ["read-config"] => {
             let config: distribute::Config = serde_json::from_slice(&fs::read("config.json")?)?;
             config.validate()?;

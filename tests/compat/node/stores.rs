@@ -20,7 +20,6 @@ macro_rules! with_store {
                 let $store = crate::own_store::FileStore::default();
                 $work
             }
-            #[cfg(feature = "since-0-1-2")]
             ["complete"] => {
                 let $store = crate::own_store::complete::CompleteStore::default();
                 $work

@@ -33,7 +33,7 @@ trait Peer {
     async fn wait_until_cancelled(&self);
     /// Returns the address of a new mailbox.
     async fn sink(&self) -> Address<Note>;
-    /// Returns a mailbox that is read after a pause, in which version 0.1.2 would report it as full.
+    /// Returns a mailbox that is read after a pause, in which its sender uses up its credit.
     async fn late_sink(&self) -> Address<Note>;
 }
 
@@ -166,7 +166,6 @@ impl Traffic {
                 return Ok(json!(groups.broadcast(SINKS, &note).await?.delivered()));
             }
             // Sends the payloads from zero to a number. Returns the number of skipped messages.
-            #[cfg(feature = "since-0-1-3")]
             ["send-all", count] => {
                 let mut skipped = 0;
                 for number in 0..count.parse()? {
@@ -178,7 +177,6 @@ impl Traffic {
             }
             ["join-unread"] => groups.join(SINKS, self.unread.insert(node.mailbox()))?,
             // Reads one message of that mailbox, and returns the gap before it.
-            #[cfg(feature = "since-0-1-3")]
             ["next-gap"] => {
                 let mailbox = self.unread.as_mut().ok_or("no mailbox")?;
                 mailbox.recv().await.ok_or("the node has stopped")?;

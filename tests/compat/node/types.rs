@@ -1,6 +1,6 @@
 //! A service and a message whose types differ between two programs.
 
-use distribute::error::{CallError, SendError};
+use distribute::error::CallError;
 use distribute::{Message, Method, Node, NodeName};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -61,18 +61,16 @@ pub(crate) async fn run(node: &Node, words: &[&str]) -> Result {
     let callee: NodeName = callee.parse()?;
     let (same, edited) = (BankClient::new(node, &callee), EditedClient::new(node, &callee));
     let short = node.call(&callee, Method::<_, u32>::new("Bank.start"), Short { from: 1 }).await;
-    let named = node.call(&callee, Method::<_, u32>::new("Bank.start"), Dynamic(json!(1))).await;
     Ok(json!({
         "same": same.pay("Ann".into(), "Bob".into()).await?,
         "arguments": edited.pay("Bob".into(), "Ann".into()).await?,
         "fields": edited.start(Swapped { to: 2, from: 1 }).await?,
         "short": short.err().map(variant),
-        "lacks_named_bodies": matches!(named, Err(CallError::NotSent(SendError::Codec(_)))),
-        "dynamic": same.dynamic().await.err().map(variant),
+        "dynamic": same.dynamic().await?.0,
     }))
 }
 
-/// Returns the name of the variant of an error, which an earlier version may lack.
+/// Returns the name of the variant of an error.
 fn variant(error: CallError) -> String {
     format!("{error:?}").chars().take_while(char::is_ascii_alphabetic).collect()
 }

@@ -1,11 +1,13 @@
 //! The folder `replicated` in the files of each release, which `tests/compat/files/README.md` describes.
 
+use std::fs;
 use std::path::Path;
 use std::process::Command;
 
 use serde_json::{Value, json};
 
-use crate::harness::{Build, Cluster, Process, output_of, parse_version};
+use crate::harness::{Build, Cluster, Process, assert_has_digest, output_of};
+use crate::releases::{self, Version};
 use crate::site::{ALL, Site};
 
 const FILES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../files");
@@ -15,12 +17,9 @@ const EARLY_ROWS: usize = 6;
 
 #[test]
 fn voters_and_backups_of_all_releases_open() {
-    let versions = include_str!("../releases").lines().filter_map(|line| line.split(' ').next());
-    let versions: Vec<_> = versions.filter(|version| parse_version(version) >= [0, 1, 5]).collect();
-    assert!(!versions.is_empty());
-    for version in versions {
-        println!("-- files of {version}");
-        read(&Path::new(FILES).join(version).join("replicated"));
+    for (version, files) in releases::saved(FILES).into_iter().filter(|(version, _)| *version >= [0, 1, 5]) {
+        println!("-- files of {version:?}");
+        read(&files.join("replicated"), version);
     }
 }
 
@@ -33,7 +32,7 @@ fn new_files_of_the_release_open() {
         let target = Path::new(&directory).join("replicated");
         output_of(Command::new("cp").arg("-R").arg(site.cluster.path()).arg(target));
     }
-    read(site.cluster.path());
+    read(site.cluster.path(), releases::previous());
 }
 
 fn write() -> Site {
@@ -59,7 +58,7 @@ fn write() -> Site {
     site
 }
 
-fn read(files: &Path) {
+fn read(files: &Path, version: Version) {
     // The stopped voter lags, so each of the killed ones must have all writes.
     for (killed, late) in [(1, 2), (2, 1)] {
         let mut site = copy(files, EARLY_ROWS + 2);
@@ -75,13 +74,28 @@ fn read(files: &Path) {
 
     let site = copy(files, EARLY_ROWS + 2);
     let node = site.node(Build::Current, "operator", "");
+    // A store removes the digest when it opens a backup, so this check is first.
+    if version >= [0, 1, 6] {
+        assert_has_digest(&site.cluster, &node, "backup.db");
+        check_receipts(files);
+    }
     assert_eq!(node.run("replicated rows-of-backup backup.db"), json!(site.rows[..EARLY_ROWS]));
     for (voter, len) in [(0, EARLY_ROWS), (1, EARLY_ROWS + 2), (2, EARLY_ROWS + 2)] {
         node.run(format!("replicated backup {} {voter}.db", Site::file(voter)));
         assert_eq!(node.run(format!("replicated rows-of-backup {voter}.db")), json!(site.rows[..len]));
     }
-    std::fs::rename(site.cluster.path().join("backup.db"), site.cluster.path().join("entities.db")).unwrap();
+    fs::rename(site.cluster.path().join("backup.db"), site.cluster.path().join("entities.db")).unwrap();
     check_content(node, "sqlite");
+}
+
+/// Only its receipt tells a killed voter that its write-ahead log is missing.
+fn check_receipts(files: &Path) {
+    let site = copy(files, 0);
+    for voter in [1, 2] {
+        fs::remove_file(site.cluster.path().join(Site::file(voter) + "-wal")).unwrap();
+        let error = site.refusal(voter, Build::Current);
+        assert!(error.contains("has lost its last"), "{error}");
+    }
 }
 
 fn copy(files: &Path, rows: usize) -> Site {

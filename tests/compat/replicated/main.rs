@@ -1,4 +1,5 @@
-//! The replicated store with the processes and the files of its releases. `tests/compat/check.sh` runs the ignored tests.
+//! The replicated store with the processes of the previous release, and the files of all releases. `tests/compat/check.sh` runs
+//! the ignored tests.
 
 // The stored voters have addresses in 127.0.0.0/8.
 #![cfg(target_os = "linux")]
@@ -10,5 +11,7 @@ mod harness;
 
 mod files;
 mod mixed;
+#[path = "../tests/releases.rs"]
+mod releases;
 mod site;
 mod tool;

@@ -18,6 +18,7 @@ fn leader_serves_voters_of_the_other_build(leading: Build, following: Build) {
     let handle = site.handle(following);
     elect(&mut site, leader);
     handle.run("replicated conform");
+    handle.run("replicated put-large large");
     site.write_with(&handle);
     site.write();
     site.assert_settled();

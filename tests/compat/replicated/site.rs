@@ -87,6 +87,12 @@ impl Site {
         assert!(self.processes[voter].replace(process).is_none());
     }
 
+    /// Returns the error of a voter that cannot open its file.
+    pub(crate) fn refusal(&self, voter: usize, build: Build) -> String {
+        let node = self.node(build, &self.names[voter], "");
+        node.run(format!("replicated try-open {} {}", Self::file(voter), self.names.join(" "))).to_string()
+    }
+
     fn wait(&self, voters: &[usize]) {
         for &voter in voters {
             self.process(voter).run("replicated wait");

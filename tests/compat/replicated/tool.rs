@@ -2,9 +2,10 @@
 
 use serde_json::{Value, json};
 
-use crate::harness::Build::{self, Current, Released};
-use crate::harness::{released, until};
+use crate::harness::{Build, until};
 use crate::site::{ALL, Site};
+
+in_both_orders!(tool_inspects_and_backs_up_the_voters);
 
 /// Returns whether the tool has succeeded, its output, and its errors.
 fn tool(site: &Site, build: Build, arguments: &str) -> (bool, String, String) {
@@ -16,35 +17,24 @@ fn tool(site: &Site, build: Build, arguments: &str) -> (bool, String, String) {
     (output.status.success(), text, errors)
 }
 
-#[test]
-#[ignore = "run tests/compat/check.sh"]
-fn tool_shows_what_released_voters_report_and_names_the_rest() {
-    let is_first_release = released() == [0, 1, 5];
-    let mut site = Site::new(Released);
+fn tool_inspects_and_backs_up_the_voters(one: Build, other: Build) {
+    let mut site = Site::new(other);
     site.write();
-    until("doctor finds no problem", || tool(&site, Current, "doctor").0);
-    let (_, text, errors) = tool(&site, Current, "--json store status");
-    let voters: Vec<Value> = serde_json::from_str(&text).unwrap();
+    until("doctor finds no problem", || tool(&site, one, "doctor").0);
+    let voters: Vec<Value> = serde_json::from_str(&tool(&site, one, "--json store status").1).unwrap();
     assert_eq!(voters.len(), 3);
     for voter in voters {
-        assert!(voter["behind"].is_u64() && voter["free_size"].is_u64());
-        assert_eq!(voter["state_size"].is_null(), is_first_release);
+        assert!(["behind", "free_size", "state_size"].iter().all(|field| voter[field].is_u64()), "{voter}");
     }
-    assert_eq!(errors.contains("does not report its sizes"), is_first_release);
-    let (has_backup, _, errors) = tool(&site, Current, "store backup first.db");
-    assert_eq!([!has_backup, errors.contains("version 0.1.5")], [is_first_release; 2]);
-    assert_eq!(site.cluster.path().join("first.db").exists(), has_backup);
+    assert!(tool(&site, one, "store backup backup.db").0);
 
     site.stop(&[2]);
-    assert!(tool(&site, Current, "doctor").1.contains("problem: store-voter"));
-    assert!(tool(&site, Current, &format!("drain {}", site.process(1))).2.contains("would have no quorum"));
+    assert!(tool(&site, one, "doctor").1.contains("problem: store-voter"));
+    assert!(tool(&site, one, &format!("drain {}", site.process(1))).2.contains("would have no quorum"));
+    site.start(&[2], one);
+    until("doctor finds no problem with both builds", || tool(&site, one, "doctor").0);
 
-    // One current voter is enough, and the release restores its backup.
-    site.start(&[2], Current);
-    site.write();
-    until("doctor finds no problem", || tool(&site, Released, "doctor").0);
-    assert!(tool(&site, Current, "store backup second.db").0);
-    site.restore("second.db", Released);
+    site.restore("backup.db", other);
     assert_eq!(site.process(0).run("replicated rows"), json!(site.rows));
     site.stop(&ALL);
 }

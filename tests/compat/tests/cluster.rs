@@ -7,7 +7,7 @@ use kit::ports::{reserve_address, reserve_name};
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair, SanType};
 use serde_json::json;
 
-use crate::harness::{Build, Cluster, Process, lead, until, wait_until_members};
+use crate::harness::{Build, Cluster, Process, call_between, lead, until, wait_until_members};
 
 in_both_orders! {
     seed_introduces_members,
@@ -27,6 +27,8 @@ in_both_orders! {
     relay_asks_outbound_only_node_to_dial,
     hole_punching_replaces_relay,
     leader_is_elected_and_succeeded,
+    requests_are_streamed,
+    caller_keeps_its_session_while_casts_pile_up,
 }
 
 /// Checks calls, streams, and small, batched and large messages in one direction.
@@ -105,6 +107,13 @@ fn caller_reaches_callee(one: Build, other: Build) {
     let caller = cluster.join(other, "caller", &callee, "");
     check_traffic(&caller, &callee);
     stop([callee, caller]);
+}
+
+fn requests_are_streamed(caller: Build, callee: Build) {
+    call_between(caller, callee, |caller, callee| {
+        callee.run("request-streams");
+        caller.run(format!("request-streams {callee}"));
+    });
 }
 
 /// Takes a name through all its states, with `a` and `b` as owners.
@@ -210,7 +219,7 @@ fn killed_member_is_declared_dead(one: Build, other: Build) {
     stop([detector, listener]);
 }
 
-/// A released node ignores the checks of its port. Its suspicion would take 3 s, after a failed probe of 1 s.
+/// Without the closed port, the suspicion would take 3 s, after a failed probe of 1 s.
 #[test]
 #[ignore = "run tests/compat/check.sh"]
 fn closed_port_of_a_released_node_shortens_its_detection() {
@@ -321,12 +330,10 @@ fn leader_is_elected_and_succeeded(one: Build, other: Build) {
     }
 }
 
-#[test]
-#[ignore = "run tests/compat/check.sh"]
-fn released_caller_skips_the_report_that_casts_pile_up() {
+fn caller_keeps_its_session_while_casts_pile_up(one: Build, other: Build) {
     let cluster = Cluster::new();
-    let callee = cluster.start(Build::Current, "callee", "zone=a");
-    let caller = cluster.join(Build::Released, "caller", &callee, "");
+    let callee = cluster.start(one, "callee", "zone=a");
+    let caller = cluster.join(other, "caller", &callee, "");
     callee.run("casts serve");
     assert_eq!(caller.run(format!("casts pile-up {}", callee.name)), 0);
     stop([caller, callee]);

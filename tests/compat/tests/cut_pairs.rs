@@ -6,21 +6,14 @@ use kit::firewall::Firewall;
 
 use crate::harness::{Build, Cluster, Process, until, wait_until_members};
 
-in_both_orders!(member_is_reached_through_a_relay);
+in_both_orders!(current_member_finds_a_relay, released_member_finds_a_relay);
 
-/// A far end before 0.1.4 takes no detour, so its session ends first.
-fn member_is_reached_through_a_relay(of_relay: Build, of_far_end: Build) {
+fn current_member_finds_a_relay(of_relay: Build, of_far_end: Build) {
     take_detour(Build::Current, of_relay, of_far_end);
 }
 
-mod since_0_1_4 {
-    use super::{Build, take_detour};
-
-    in_both_orders!(released_member_finds_a_relay);
-
-    fn released_member_finds_a_relay(of_relay: Build, of_far_end: Build) {
-        take_detour(Build::Released, of_relay, of_far_end);
-    }
+fn released_member_finds_a_relay(of_relay: Build, of_far_end: Build) {
+    take_detour(Build::Released, of_relay, of_far_end);
 }
 
 fn take_detour(of_near_end: Build, of_relay: Build, of_far_end: Build) {

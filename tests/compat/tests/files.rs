@@ -6,14 +6,13 @@ use std::process::Command;
 
 use serde_json::{Value, json};
 
-use crate::harness::{
-    Build, Cluster, Process, Version, assert_contains, lead, new_database, output_of, parse_version, released,
-};
-use crate::since_0_1_1::edited_ticket;
-use crate::since_0_1_2::{expect_timer_and_named_state, save_timer_and_named_state, transfer};
-use crate::since_0_1_3::{expect_messages, store_messages, use_files_of_guests, write_files_of_guests};
-use crate::since_0_1_4::delays;
-use crate::since_0_1_5::store_before_a_step;
+use crate::entities::{expect_timer_and_named_state, save_timer_and_named_state, transfer};
+use crate::guests::{use_files_of_guests, write_files_of_guests};
+use crate::harness::{Build, Cluster, Process, assert_contains, assert_has_digest, lead, new_database, output_of};
+use crate::queues::{expect_messages, store_messages};
+use crate::releases::Version;
+use crate::types::edited_ticket;
+use crate::{delays, releases};
 
 const FILES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/files");
 
@@ -26,12 +25,11 @@ const KINDS_WITH_MESSAGES: [&str; 2] = ["distribute.queues", "compat.sender"];
 #[test]
 #[ignore = "run tests/compat/check.sh"]
 fn files_of_all_releases_open() {
-    for line in include_str!("../releases").lines() {
-        let (version, _) = line.split_once(' ').unwrap();
-        println!("-- files of {version}");
+    for (version, files) in releases::saved(FILES) {
+        println!("-- files of {version:?}");
         let cluster = Cluster::new();
-        cluster.copy_from(&Path::new(FILES).join(version));
-        read(&cluster, parse_version(version));
+        cluster.copy_from(&files);
+        read(&cluster, version);
     }
 }
 
@@ -40,14 +38,14 @@ fn files_of_all_releases_open() {
 #[ignore = "run tests/compat/check.sh"]
 fn new_files_of_the_release_open() {
     let cluster = Cluster::new();
-    write(&cluster, released());
+    write(&cluster);
     if let Some(directory) = std::env::var_os("COMPAT_SAVE_FILES") {
         output_of(Command::new("cp").arg("-R").arg(cluster.path()).arg(directory));
     }
-    read(&cluster, released());
+    read(&cluster, releases::previous());
 }
 
-fn write(cluster: &Cluster, version: Version) {
+fn write(cluster: &Cluster) {
     fs::create_dir(cluster.path().join("votes")).unwrap();
     cluster.write("passphrase.cookie", "seven brisk otters juggle 41 lanterns\n");
     let node = cluster.start(Build::Released, VOTER, VOTER_OPTIONS);
@@ -55,32 +53,35 @@ fn write(cluster: &Cluster, version: Version) {
     let expected = json!({"token": lead(&node, &[]), "cookies": cookies(&node)});
     cluster.write("expected.json", &format!("{expected:#}\n"));
     node.run("stored write-envelopes");
-    if version >= [0, 1, 1] {
-        node.run("shapes write");
-        fill_store(cluster, version, "sqlite");
-        let database = new_database();
-        fill_store(cluster, version, &format!("postgres {database}"));
-        cluster.write("postgres.sql", &dump(&database));
+    node.run("shapes write");
+    node.run("named write");
+    node.run("stored write-config");
+
+    fill_store(cluster, "sqlite");
+    node.run("entities backup backup.db");
+    let database = new_database();
+    fill_store(cluster, &format!("postgres {database}"));
+    cluster.write("postgres.sql", &dump(&database));
+    transfer(&node, "export", "sqlite");
+    for kind in KINDS_WITH_MESSAGES.into_iter().chain([delays::KIND]) {
+        node.run(format!("entities export {kind} sqlite"));
     }
-    if version >= [0, 1, 2] {
-        node.run("named write");
-        node.run("stored write-config");
-        transfer(&node, "export", "sqlite");
+
+    write_files_of_guests(cluster, Build::Released);
+    delays::store_before_a_step(cluster, Build::Released);
+    write_authority(cluster);
+}
+
+/// `cli/tests/cluster/node_files.rs` uses the saved folder. Git would ignore files that end in `.node`.
+fn write_authority(cluster: &Cluster) {
+    let tool = |arguments: &str| cluster.tool(Build::Released, arguments);
+    tool("authority new authority --cluster shop");
+    for name in ["ann", "bob"] {
+        let options = "--authority authority --expires 900y --join 127.0.0.1:9 --outbound-only";
+        tool(&format!("node new {name}@laptop {options} --out authority/{name}.txt"));
     }
-    if version >= [0, 1, 3] {
-        write_files_of_guests(cluster, Build::Released);
-        for kind in KINDS_WITH_MESSAGES {
-            node.run(format!("entities export {kind} sqlite"));
-        }
-    }
-    if version >= [0, 1, 4] {
-        node.run(format!("entities export {} sqlite", delays::KIND));
-    }
-    if version >= [0, 1, 5] {
-        store_before_a_step(cluster, Build::Released);
-    } else if version >= [0, 1, 4] {
-        delays::store_locally(cluster, Build::Released);
-    }
+    tool("node revoke bob@laptop --authority authority");
+    tool("node new eve@127.0.0.1:0 --cookie-file generated.cookie --cluster shop --client --out authority/eve.txt");
 }
 
 fn read(cluster: &Cluster, version: Version) {
@@ -120,32 +121,33 @@ fn read(cluster: &Cluster, version: Version) {
             delays::expect_local(cluster, Build::Current);
         }
     }
+    if version >= [0, 1, 6] {
+        assert_has_digest(cluster, &node, "backup.db");
+        let restored = Cluster::new();
+        fs::copy(cluster.path().join("backup.db"), restored.path().join("entities.db")).unwrap();
+        fs::copy(cluster.path().join(delays::WORKER), restored.path().join(delays::WORKER)).unwrap();
+        check_store(&restored, version, "sqlite");
+    }
 }
 
 fn cookies(node: &Process) -> Value {
     json!([node.run("stored cookie generated.cookie"), node.run("stored cookie passphrase.cookie")])
 }
 
-fn fill_store(cluster: &Cluster, version: Version, store: &str) {
+fn fill_store(cluster: &Cluster, store: &str) {
     let host = cluster.start(Build::Released, "host", "");
     host.run(format!("entities host {store}"));
     host.run("entities append stored");
-    if version >= [0, 1, 2] {
-        save_timer_and_named_state(&host, store);
-    }
+    save_timer_and_named_state(&host, store);
     host.stop();
-    if version >= [0, 1, 3] {
-        store_messages(cluster, Build::Released, store);
-    }
-    if version >= [0, 1, 4] {
-        delays::store(cluster, Build::Released, store);
-    }
+    store_messages(cluster, Build::Released, store);
+    delays::store(cluster, Build::Released, store);
 }
 
 fn check_store(cluster: &Cluster, version: Version, store: &str) {
     // The user's own store has no records.
     let has_records = store != "complete";
-    let host = cluster.start(Build::Current, "host", "strict-if-known");
+    let host = cluster.start(Build::Current, "host", "strict-names");
     host.run(format!("entities host {store}"));
     host.run("entities append added");
     host.run("entities expect stored added");

@@ -1,4 +1,4 @@
-//! Released members beside guests and gates, which run in the process of the test.
+//! Guests and gates. Those of the asynchronous tests run in the process of the test.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -11,9 +11,71 @@ use distribute::trust::CertificateNames;
 use distribute::{CallContext, Cookie, Identity, Method, Node, NodeName};
 use kit::ca::Ca;
 use kit::ports::reserve_name;
+use serde_json::{Value, json};
 
-use crate::harness::Build::Released;
-use crate::harness::{Cluster, released, until};
+use crate::harness::Build::{self, Released};
+use crate::harness::{Cluster, new_database, until};
+
+in_both_orders!(guest_uses_its_gate);
+
+/// Writes the credential `NAME.guest`.
+pub(crate) fn issue(cluster: &Cluster, build: Build, name: &str) {
+    let methods = ["renew", "queue.compat.lines.send", "feed.compat.prices.publish", "feed.compat.prices.subscribe"];
+    let calls = methods.map(|method| format!("--call {method}")).join(" ");
+    let options = format!("--cookie-file guests.cookie --expires never {calls} --out {name}.guest");
+    cluster.tool(build, &format!("guest new {name}@site {options}"));
+}
+
+/// Writes two credentials, a list that revokes one of them, and a local outbox with a message.
+pub(crate) fn write_files_of_guests(cluster: &Cluster, build: Build) {
+    cluster.tool(build, "cookie new guests.cookie");
+    issue(cluster, build, "pump");
+    issue(cluster, build, "stolen");
+    cluster.tool(build, "guest revoke stolen@site --create --list revoked.txt");
+    let node = cluster.start(build, "offline", "");
+    node.run("queues store-locally local");
+    node.stop();
+}
+
+pub(crate) fn use_files_of_guests(cluster: &Cluster, gate: Build, guest: Build) {
+    let member = cluster.start(gate, "member", "");
+    member.run_all(&[
+        &format!("queues host postgres {}", new_database()),
+        "feeds publish down 1",
+        "feeds subscribe up",
+    ]);
+    let gate = member.run("guests gate gate@127.0.0.1:0");
+    let device = cluster.start(guest, "device", "");
+    let connect = |file| device.run(format!("guests connect {file} {}", gate.as_str().unwrap()));
+    assert_eq!(connect("stolen.guest"), "Guest(Revoked)");
+    assert_eq!(connect("pump.guest"), Value::Null);
+    device.run_all(&["guests renew pump.guest", "guests shutdown"]);
+    assert_eq!(connect("pump.guest"), Value::Null);
+
+    device.run_all(&["guests queues flush", "guests queues send direct"]);
+    assert_eq!(member.run("queues receive direct"), json!(["local", "direct"]));
+    device.run_all(&["guests feeds subscribe down", "guests feeds publish up 2"]);
+    assert_eq!(device.run("guests feeds next"), json!(["down", 1]));
+    device.run_all(&["guests feeds map down"]);
+    assert_eq!(device.run("guests feeds await down 1"), 1);
+    assert_eq!(member.run("feeds next"), json!(["up", 2]));
+
+    // The map and the publisher continue in a new session.
+    device.run_all(&["guests renew pump.guest", "guests set-credential pump.guest"]);
+    assert_eq!(member.run("feeds next"), json!(["up", null]));
+    assert_eq!(member.run("feeds next"), json!(["up", 2]));
+    member.run("feeds publish down 3");
+    assert_eq!(device.run("guests feeds await down 3"), 1);
+    device.run("guests shutdown");
+    assert_eq!(member.run("feeds next"), json!(["up", null]));
+    member.stop();
+}
+
+fn guest_uses_its_gate(gate: Build, guest: Build) {
+    let cluster = Cluster::new();
+    write_files_of_guests(&cluster, gate);
+    use_files_of_guests(&cluster, gate, guest);
+}
 
 async fn failure(node: Node) -> ConnectError {
     let report = node.join_report().timeout(Duration::from_secs(60)).await;
@@ -37,12 +99,10 @@ async fn released_member_rejects_a_guest() {
     let pki = Identity::from_pem_bytes(ca.root_pem(), signed.chain_pem(), signed.key_pem())
         .certificate_names(CertificateNames::Uri);
 
-    let has_tunnels = released() >= [0, 1, 2];
     for (name, options, identity) in [("plain", "", cookie.into()), (&name, "pki=pki", pki)] {
-        let listener = if has_tunnels { "listen-for-tunnels=127.0.0.1:0" } else { "" };
-        let member = cluster.start(Released, name, &format!("{options} {listener}"));
-        let url = has_tunnels.then(|| format!("ws://{}", member.run("tunnel-address").as_str().unwrap()));
-        for seed in url.iter().chain([&member.name]) {
+        let member = cluster.start(Released, name, &format!("{options} listen-for-tunnels=127.0.0.1:0"));
+        let url = format!("ws://{}", member.run("tunnel-address").as_str().unwrap());
+        for seed in [&url, &member.name] {
             let start = async |builder: NodeBuilder| {
                 let builder = if seed.starts_with("ws:") { builder.tunnel(seed) } else { builder.join(seed) };
                 builder.bind(([127, 0, 0, 1], 0).into()).start().await.unwrap()
@@ -122,18 +182,15 @@ async fn impaired_gate_keeps_a_released_guest_and_loses_a_new_one_to_a_released_
         }
     }
 
-    if released() < [0, 1, 3] {
-        return;
-    }
     let cluster = Cluster::new();
-    crate::since_0_1_3::write_files_of_guests(&cluster, Released);
+    write_files_of_guests(&cluster, Released);
     let cookie = Cookie::load(cluster.path().join("guests.cookie")).unwrap();
     let unready = Node::builder("member@127.0.0.1:0").cookie(Cookie::generate()).bootstrap_expect(2);
     let gate = unready.start().await.unwrap().gate("gate@127.0.0.1:0", cookie.clone()).start().await.unwrap();
     gate.set_revocations(Revocations::default());
     let process = cluster.start(Released, "device", "");
     assert!(process.run(format!("guests connect pump.guest {}", gate.node().name())).is_null());
-    let released_gate: NodeName = process.run("guests gate").as_str().unwrap().parse().unwrap();
+    let released_gate: NodeName = process.run("guests gate gate@127.0.0.1:0").as_str().unwrap().parse().unwrap();
 
     let later = Later::default();
     let credential = GuestCredential::builder("new@site", None).issue(&cookie).unwrap();

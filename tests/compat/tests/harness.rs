@@ -45,18 +45,6 @@ pub(crate) enum Build {
     Current,
 }
 
-pub(crate) type Version = [u32; 3];
-
-pub(crate) fn parse_version(text: &str) -> Version {
-    let numbers: Vec<_> = text.split('.').map(|number| number.parse().unwrap()).collect();
-    numbers.try_into().unwrap()
-}
-
-/// Returns the version of [`Build::Released`] in this run.
-pub(crate) fn released() -> Version {
-    parse_version(&std::env::var("COMPAT_RELEASE").expect("tests/compat/check.sh runs the tests"))
-}
-
 /// Creates an empty database in PostgreSQL, and returns its URL.
 pub(crate) fn new_database() -> String {
     static COUNT: AtomicU32 = AtomicU32::new(0);
@@ -81,8 +69,7 @@ pub(crate) struct Cluster(TempDir);
 impl Cluster {
     pub(crate) fn new() -> Self {
         let cluster = Self::without_cookie();
-        let created = cluster.command(Build::Released, "distribute").args(["cookie", "new", "cookie"]).status();
-        assert!(created.unwrap().success());
+        cluster.tool(Build::Released, "cookie new cookie");
         cluster
     }
 
@@ -121,6 +108,12 @@ impl Cluster {
         let mut command = Command::new(program);
         command.current_dir(self.path()).env_clear();
         command
+    }
+
+    /// Runs a command of the tool that must succeed.
+    #[track_caller]
+    pub(crate) fn tool(&self, build: Build, arguments: &str) {
+        output_of(self.command(build, "distribute").args(arguments.split(' ')));
     }
 
     /// Starts a node with the options of `tests/compat/node/lib.rs`. A name without a host gets a free port on loopback.
@@ -173,6 +166,14 @@ impl Process {
         // If the process has ended, there is no result either.
         let _ = writeln!(self.child.stdin.as_ref().unwrap(), "{}", command.as_ref());
         self.result(command.as_ref())
+    }
+
+    /// Runs commands that have no result.
+    #[track_caller]
+    pub(crate) fn run_all(&self, commands: &[&str]) {
+        for command in commands {
+            assert_eq!(self.run(command), Value::Null, "{command}");
+        }
     }
 
     #[track_caller]
@@ -255,11 +256,24 @@ pub(crate) fn lead(leader: &Process, others: &[&Process]) -> Vec<u64> {
     token.as_str().unwrap().split('.').map(|number| number.parse().unwrap()).collect()
 }
 
-/// Asserts that the current build has all items of the released one.
+/// Asserts that the current build has all items of the released one, except for those in `tests/compat/breaks`.
 #[track_caller]
 pub(crate) fn assert_kept(of: impl Fn(Build) -> BTreeSet<String>) {
     let (released, current) = (of(Build::Released), of(Build::Current));
-    assert!(!released.is_empty() && released.is_subset(&current), "missing: {:?}", &released - &current);
+    let breaks = include_str!("../breaks").lines().filter(|line| !line.is_empty() && !line.starts_with('#'));
+    let mut missing = &released - &current;
+    missing.retain(|item| !breaks.clone().any(|name| item.contains(name)));
+    assert!(!released.is_empty() && missing.is_empty(), "missing: {missing:?}");
+}
+
+/// Asserts that a backup has a digest that the node checks, by opening an edited copy.
+#[track_caller]
+pub(crate) fn assert_has_digest(cluster: &Cluster, node: &Process, backup: &str) {
+    let copy = cluster.path().join("edited.db");
+    fs::copy(cluster.path().join(backup), &copy).unwrap();
+    rusqlite::Connection::open(copy).unwrap().execute("DELETE FROM distribute_entities_timers", []).unwrap();
+    let error = node.run("entities try-open edited.db").to_string();
+    assert!(error.contains("differs from its digest"), "{error}");
 }
 
 /// Compares two values, of which the first may have further fields. `path` names them in the message.

@@ -1,4 +1,4 @@
-//! Clusters that are large enough for nodes of the current build to stand by.
+//! Clusters that are large enough for nodes to stand by.
 
 use crate::harness::{Build, Cluster, Process, wait_until_members};
 use crate::rolling::{texts, unique};

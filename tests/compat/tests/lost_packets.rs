@@ -1,4 +1,4 @@
-//! A long path with loss, on which the current build spreads its requests and responses over streams.
+//! A long path with loss, on which nodes spread their requests and responses over streams.
 
 use std::net::Ipv4Addr;
 use std::time::Duration;

@@ -4,12 +4,18 @@ use std::collections::BTreeSet;
 
 use serde_json::{Value, json};
 
-use crate::harness::{Build, Cluster, Process, assert_kept, lead, released, until, wait_until_members};
+use crate::harness::{Build, Cluster, Process, assert_kept, lead, until, wait_until_members};
 
-in_both_orders!(tool_inspects_nodes, tool_changes_nodes);
+in_both_orders! {
+    tool_inspects_nodes,
+    tool_changes_nodes,
+    tool_calls_methods_and_lists_keys,
+    tool_removes_a_dead_member,
+    tool_reaches_outbound_only_nodes_of_both_builds,
+}
 
 /// Runs the tool, and returns its output if it succeeds.
-pub(crate) fn try_tool(cluster: &Cluster, build: Build, contact: &Process, arguments: &str) -> Option<String> {
+fn try_tool(cluster: &Cluster, build: Build, contact: &Process, arguments: &str) -> Option<String> {
     let mut command = cluster.command(build, "distribute");
     // `force-leave` waits this long for the dead member.
     let timeout = if arguments.starts_with("force-leave") { "10" } else { "60" };
@@ -23,14 +29,14 @@ pub(crate) fn try_tool(cluster: &Cluster, build: Build, contact: &Process, argum
 }
 
 /// Returns the items of a JSON list, or of JSON lines.
-pub(crate) fn items(cluster: &Cluster, build: Build, contact: &Process, arguments: &str) -> Vec<Value> {
+fn items(cluster: &Cluster, build: Build, contact: &Process, arguments: &str) -> Vec<Value> {
     let text = try_tool(cluster, build, contact, &format!("--json {arguments}")).expect("the tool succeeds");
     let values = serde_json::Deserializer::from_str(&text).into_iter::<Value>().map(Result::unwrap);
     values.flat_map(|value| value.as_array().cloned().unwrap_or_else(|| vec![value])).collect()
 }
 
 /// Starts two nodes with a name, a group and a leader.
-pub(crate) fn start(cluster: &Cluster, build: Build) -> (Process, Process) {
+fn start(cluster: &Cluster, build: Build) -> (Process, Process) {
     let a = cluster.start(build, "a", "");
     let b = cluster.join(build, "b", &a, "");
     a.run("name orders register");
@@ -57,12 +63,8 @@ fn tool_inspects_nodes(tool: Build, nodes: Build) {
         let items = json!(items(&cluster, tool, &a, command));
         assert!(items.to_string().contains(expected), "{command} does not show {expected}: {items}");
     }
-    if tool == Build::Current {
-        assert_eq!(
-            items(&cluster, tool, &a, "mailboxes").iter().filter(|item| item["names"][0]["name"] == "orders").count(),
-            1
-        );
-    }
+    let mailboxes = items(&cluster, tool, &a, "mailboxes");
+    assert_eq!(mailboxes.iter().filter(|item| item["names"][0]["name"] == "orders").count(), 1);
     let view = try_tool(&cluster, tool, &a, "top --once").expect("top succeeds");
     assert!(view.contains(&b.name) && !view.contains("silent"), "{view}");
     // A busy machine can cause findings for a while.
@@ -89,6 +91,56 @@ fn tool_changes_nodes(tool: Build, nodes: Build) {
     a.stop();
 }
 
+fn tool_calls_methods_and_lists_keys(tool: Build, node: Build) {
+    let cluster = Cluster::new();
+    let node = cluster.start(node, "a", "");
+    node.run("types");
+    node.run("entities host sqlite");
+    node.run("entities annotate 7");
+    for (command, expected) in [
+        ("describe Bank.pay", "from"),
+        (r#"call Bank.pay {"from":"Ann","to":"Bob"}"#, "Ann pays Bob"),
+        ("keys compat.journal", "annotated"),
+        ("entity compat.journal annotated", &node.name),
+    ] {
+        let output = try_tool(&cluster, tool, &node, command).expect("the tool succeeds");
+        assert!(output.contains(expected), "{command}: {output}");
+    }
+    node.stop();
+}
+
+fn tool_removes_a_dead_member(one: Build, other: Build) {
+    let cluster = Cluster::new();
+    let contact = cluster.start(other, "contact", "detect-failures");
+    let member = cluster.join(one, "member", &contact, "detect-failures");
+    let victim = cluster.join(other, "victim", &contact, "");
+    wait_until_members(&[&member, &victim]);
+    let name = victim.name.clone();
+    drop(victim);
+    contact.run(format!("wait-dead {name}"));
+    member.run(format!("wait-dead {name}"));
+    try_tool(&cluster, one, &contact, "force-leave victim").expect("the member is removed");
+    for node in [&contact, &member] {
+        let has_left = |item: &Value| item["id"]["name"] == name && item["state"] == "Left";
+        until("the member has left", || items(&cluster, one, node, "members").iter().any(has_left));
+    }
+    member.stop();
+    contact.stop();
+}
+
+fn tool_reaches_outbound_only_nodes_of_both_builds(one: Build, other: Build) {
+    let cluster = Cluster::new();
+    let contact = cluster.start(other, "contact", "");
+    let [a, b] = [(one, "a"), (other, "b")].map(|(build, name)| cluster.join(build, name, &contact, "outbound-only"));
+    wait_until_members(&[&a, &b]);
+    let methods = items(&cluster, one, &contact, "services");
+    let echoes = methods.iter().filter(|method| method["method"].as_str().unwrap().ends_with("Peer.echo"));
+    assert_eq!(Vec::from_iter(echoes.map(|method| &method["node"])), [&a.name, &b.name, &contact.name]);
+    let findings = items(&cluster, one, &contact, "doctor");
+    assert!(findings.iter().any(|finding| finding["cause"] == "different-versions"), "{findings:?}");
+    [b, a, contact].into_iter().for_each(Process::stop);
+}
+
 /// Returns the path and the type of each value that is not null.
 fn shape(value: &Value, path: &str) -> BTreeSet<String> {
     match value {
@@ -108,13 +160,9 @@ fn shape(value: &Value, path: &str) -> BTreeSet<String> {
 fn json_of_the_tool_keeps_its_fields() {
     let cluster = Cluster::new();
     let (a, _b) = start(&cluster, Build::Released);
-    let mut commands =
-        vec!["members", "sessions", "names", "groups", "mailboxes", "elections", "stats", "events", "ping"];
-    if released() >= [0, 1, 1] {
-        a.run("entities host sqlite");
-        commands.extend(["services", "entities"]);
-    }
-    for command in commands {
+    a.run("entities host sqlite");
+    let commands = "members sessions names groups mailboxes elections stats events ping services entities";
+    for command in commands.split(' ') {
         assert_kept(|build| {
             lead(&a, &[]);
             shape(&json!(items(&cluster, build, &a, command)), command)
@@ -143,26 +191,4 @@ fn tool_keeps_its_commands_and_flags() {
 fn metrics_keep_their_names() {
     let cluster = Cluster::new();
     assert_kept(|build| shape(&cluster.start(build, "a", "").run("metrics"), ""));
-}
-
-/// The first two releases report the version 0.1.0, but only the first one reads by position.
-#[test]
-#[ignore = "run tests/compat/check.sh"]
-fn doctor_names_the_members_that_read_by_position() {
-    let cluster = Cluster::new();
-    let old = cluster.start(Build::Released, "old", "");
-    let new = cluster.join(Build::Current, "new", &old, "");
-    let old_home = cluster.join(Build::Released, "old-home", &old, "outbound-only");
-    let new_home = cluster.join(Build::Current, "new-home", &old, "outbound-only");
-    wait_until_members(&[&old, &new, &old_home, &new_home]);
-    let expected = if released() < [0, 1, 1] { vec![&*old_home.name, &old.name] } else { Vec::new() };
-    for contact in [&old, &new] {
-        let findings = items(&cluster, Build::Current, contact, "doctor");
-        let subjects = |cause: &str| -> Vec<_> {
-            let with_cause = findings.iter().filter(|finding| finding["cause"] == cause);
-            with_cause.map(|finding| finding["subject"].clone()).collect()
-        };
-        assert_eq!(subjects("reads-by-position"), expected);
-        assert_eq!(subjects("different-versions"), ["cluster"]);
-    }
 }

@@ -1,4 +1,4 @@
-//! The store of the user with all nine methods of 0.1.2.
+//! The store of the user with the optional methods for conflicts, timers and keys, but without those for records.
 
 use std::fs::File;
 

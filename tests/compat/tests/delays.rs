@@ -1,22 +1,27 @@
 //! Delayed messages and the marks of long jobs, which one build stores and the other one finds.
 
 use std::fs;
+use std::process::Command;
 
 use kit::ports::reserve_name;
 use serde_json::json;
 
-use crate::harness::{Build, Cluster, new_database, until};
+use crate::harness::{Build, Cluster, new_database, output_of, until};
 
-in_both_orders!(stored_delays_and_marks_apply, long_job_survives_the_crash_of_its_host);
+in_both_orders! {
+    stored_delays_and_marks_apply,
+    long_job_survives_the_crash_of_its_host,
+    delay_survives_a_step_of_the_clock,
+}
 
 /// The kind whose outbox has delayed messages.
 pub(crate) const KIND: &str = "compat.reminder";
 
 /// The file with the name of the worker that has the marks in all stores of a cluster.
-const WORKER: &str = "worker.txt";
+pub(crate) const WORKER: &str = "worker.txt";
 
 /// A delay that does not end while these files are in use.
-pub(crate) const FIFTY_YEARS: u64 = 50 * 365 * 24 * 3600;
+const FIFTY_YEARS: u64 = 50 * 365 * 24 * 3600;
 
 /// Leaves the mark of a job in a store, and two delayed messages each in its queue and in the outbox of an entity.
 pub(crate) fn store(cluster: &Cluster, build: Build, store: &str) {
@@ -43,12 +48,43 @@ pub(crate) fn store(cluster: &Cluster, build: Build, store: &str) {
 }
 
 /// Leaves two delayed messages in a local outbox.
-pub(crate) fn store_locally(cluster: &Cluster, build: Build) {
+fn store_locally(cluster: &Cluster, build: Build) {
     for arguments in [format!("distant-local {FIFTY_YEARS}"), "local 1".to_owned()] {
         let node = cluster.start(build, "offline", "");
         node.run(format!("delays send outbox {arguments}"));
         node.stop();
     }
+}
+
+/// Leaves two delayed messages in a local outbox, from a clock that was behind by more than their delays. Only the record
+/// of its correction tells the next owner that the distant one is not due.
+pub(crate) fn store_before_a_step(cluster: &Cluster, build: Build) {
+    let directory = tempfile::tempdir().unwrap();
+    let library = directory.path().join("wrong_clock.so");
+    let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/wrong_clock.c");
+    output_of(Command::new("cc").args(["-shared", "-fPIC", source, "-o"]).arg(&library));
+    let start = || {
+        let mut command = cluster.command(build, "compat-node");
+        command.env("LD_PRELOAD", &library);
+        cluster.spawn_with(command, build, "offline", "")
+    };
+
+    cluster.write("wrong-clock", "");
+    let node = start();
+    node.run("delays send outbox local 1");
+    node.stop();
+    let node = start();
+    node.run(format!("delays send open-outbox distant-local {FIFTY_YEARS}"));
+    assert_eq!(saved_steps(cluster), 0);
+    fs::remove_file(cluster.path().join("wrong-clock")).unwrap();
+    until("the outbox has saved the step", || saved_steps(cluster) == 1);
+    node.stop();
+}
+
+fn saved_steps(cluster: &Cluster) -> u32 {
+    let connection = rusqlite::Connection::open(cluster.path().join("later.db")).unwrap();
+    let query = "SELECT count(*) FROM distribute_entities_records WHERE name LIKE 'outbox-time/%'";
+    connection.query_row(query, [], |row| row.get(0)).unwrap()
 }
 
 pub(crate) fn expect(cluster: &Cluster, build: Build, store: &str) {
@@ -97,4 +133,10 @@ fn long_job_survives_the_crash_of_its_host(first: Build, second: Build) {
     worker.stop();
     assert_eq!(host.run("delays receive 1"), json!(["long"]));
     host.stop();
+}
+
+fn delay_survives_a_step_of_the_clock(writer: Build, reader: Build) {
+    let cluster = Cluster::new();
+    store_before_a_step(&cluster, writer);
+    expect_local(&cluster, reader);
 }
