@@ -111,6 +111,11 @@ pub(super) async fn unreachable(access: &Access, name: &Contact, error: &Connect
             "it is shutting down, or has left the cluster",
             "Wait until it has restarted.",
         ),
+        ConnectError::UnsupportedVersion => problem(
+            "protocol-version",
+            "its release of the library is too far from that of this tool",
+            "Use the tool in the version of the members. Upgrade all nodes by one release at a time, and to 0.1.6 before 0.2.",
+        ),
         ConnectError::ProtocolViolation => problem(
             "protocol-version",
             "it responds, but one side violates the protocol",
