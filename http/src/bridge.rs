@@ -48,6 +48,8 @@ const DOCUMENT: &str = "openapi.json";
 /// rule, such as `email`. The schema lacks the aliases of a field, so a value under an alias is not checked. In a
 /// pattern, `\w` and `\d` match only ASCII.
 ///
+/// The tag of an enum must be a string. A request with a tagged enum must not have a list in place of an object.
+///
 /// # Security
 ///
 /// The function `authenticate` of [`new`](Self::new) only identifies the user. Each handler must decide whether that

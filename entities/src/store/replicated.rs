@@ -143,7 +143,8 @@ use crate::error::StoreError;
 ///   space, writes that add data fail with [`StoreError::Full`]. Leases, acknowledgements and deletions continue. Under a
 ///   quota that the file system does not report as its size, a full voter stops instead.
 /// - A voter that receives a copy catches up only if the leader keeps the writes of that time. It keeps 32 MiB, and up to 1 GiB
-///   while its disk also has space for the copy and for new data.
+///   while its disk also has space for the copy and for new data. The transfer continues after a change of the leader, and after
+///   an outage of up to two minutes.
 /// - One write has at most 16 MiB less 64 KiB.
 /// - An election needs a quorum whose disks sync within a second.
 /// - The voters need fast paths to each other, as within one region. Each node needs a path to each voter.
