@@ -53,6 +53,9 @@
 //! The log events of this crate have the target `distribute::feeds`.
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
+#[cfg(test)]
+extern crate strict_tokio as tokio;
+
 // Handles of the user.
 mod feed;
 mod latest;
