@@ -20,11 +20,14 @@ struct Issue<'a> {
 
 impl<'a> Issue<'a> {
     fn all_of(node: &'a NodeInfo) -> Vec<Self> {
-        let issues = node.issues.iter().zip(&node.issue_details).map(|(text, details)| Self {
-            text,
-            kind: details.kind,
-            peers: details.peers.iter().map(NodeName::as_str).collect(),
-            error: details.error.as_deref(),
+        let issues = node.issues.iter().enumerate().map(|(at, text)| match node.issue_details.get(at) {
+            Some(details) => Self {
+                text,
+                kind: details.kind,
+                peers: details.peers.iter().map(NodeName::as_str).collect(),
+                error: details.error.as_deref(),
+            },
+            None => Self { text, kind: IssueKind::Other, peers: Vec::new(), error: None },
         });
         issues.collect()
     }
@@ -127,6 +130,15 @@ mod tests {
                 "unreachable-pair b@h:1 -> c@h:1: ping failed (refused)",
             ]
         );
+    }
+
+    #[test]
+    fn issue_without_details_is_reported() {
+        let mut node = node("a", "first", json!({ "kind": "Other", "peers": [], "error": null }));
+        node.issues.push("second".to_owned());
+        let mut findings = BTreeSet::new();
+        add(&mut findings, &[node], &[]);
+        assert_eq!(summary(&findings), ["reported a@h:1: first", "reported a@h:1: second"]);
     }
 
     #[test]
