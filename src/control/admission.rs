@@ -87,12 +87,10 @@ impl AdmissionControl {
         self.admission.release(admitted.slot);
     }
 
-    /// Records a failed handshake. Only rejected peers count as failed, not slow ones.
+    /// Records a failed handshake. Only rejected peers count as failed, not slow ones. Nor does a node of an unsupported
+    /// release, so that it can join as soon as it is upgraded.
     pub(crate) fn on_failure(&mut self, admitted: Admitted, failure: &SetupFailure) {
-        if matches!(
-            failure.error,
-            ConnectError::Auth(_) | ConnectError::ProtocolViolation | ConnectError::UnsupportedVersion
-        ) {
+        if matches!(failure.error, ConnectError::Auth(_) | ConnectError::ProtocolViolation) {
             // A peer that completed the TLS handshake has received packets at its address.
             let is_validated = admitted.is_validated || failure.code.is_some();
             self.admission.record_failure(admitted.from, is_validated, now());

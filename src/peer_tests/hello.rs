@@ -56,6 +56,17 @@ async fn dialler_rejects_invalid_hello() {
     world.assert_unharmed().await;
 }
 
+#[tokio::test(start_paused = true)]
+async fn old_node_does_not_block_its_address() {
+    let world = World::new().await;
+    let fake = world.member("x@10.0.0.9:4370");
+    for _ in 0..30 {
+        let refused = fake.join_as(&world.a, |hello| hello.minor = 1).await;
+        assert_eq!(refused.err().map(|closed| closed.code), Some(CloseCode::UNSUPPORTED_VERSION));
+    }
+    assert!(fake.join_as(&world.a, |_| {}).await.is_ok());
+}
+
 type Modify = fn(&mut Hello);
 
 /// HELLOs with a valid proof of invalid content: the field, the close code, and the error for the caller of a dial.
