@@ -146,6 +146,8 @@ pub(crate) struct Shared {
     pub(crate) wakefulness: pauses::Wakefulness,
     /// Members that an operation could not dial, and that have had no connection since.
     pub(crate) unreached: Mutex<Vec<path_faults::FailedDial>>,
+    /// Peer and time of the last handshake that has failed for the release of a node.
+    pub(crate) unsupported: Mutex<Option<(SocketAddr, std::time::Instant)>>,
     pub(crate) counters: CallCounters,
     pub(crate) packets: PacketCounters,
     /// Statistics of the node task, updated after each of its steps.

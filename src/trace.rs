@@ -86,7 +86,7 @@
 //! |---|---|---|---|
 //! | `member reachable only through a relay` | warn | `peer`, `error`, `hint` | |
 //! | `member reachable directly again` | info | `peer` | |
-//! | `connection rejected` | warn (limited) | `address`, `reason` | The peer is not authenticated, or a limit is reached. |
+//! | `connection rejected` | warn (limited) | `address`, `reason` | The peer is not authenticated, its release is not supported, or a limit is reached. |
 //! | `cannot open tunnel` | warn | `error` | It is logged once for each different error during an outage. |
 //! | `tunnel opened` | info | `peer` | |
 //! | `tunnel closed` | info | `peer`, `reason` | |

@@ -395,6 +395,9 @@ impl HelloExchange<'_> {
             }
         };
         if let Ok(outcome) = timeout_at(deadline, counters).await {
+            if let Err(failure) = &outcome {
+                self.shared.record_if_unsupported(self.connection.address(), &failure.error);
+            }
             return outcome;
         }
         let rejection = machine.handle(Input::Deadline).into_iter().find_map(|output| match output {
@@ -695,5 +698,8 @@ async fn identify_from(
     };
     let limit = shared.config.connect_timeout;
     let identified = timeout(limit, asking).await;
+    if let Ok(Err(error)) = &identified {
+        shared.record_if_unsupported(address, error);
+    }
     identified.unwrap_or_else(|_| Err(endpoint.faults().get(address).unwrap_or(ConnectError::Timeout(limit))))
 }

@@ -183,6 +183,7 @@ pub(crate) fn start(start: NodeParts) -> Arc<Shared> {
         impediments: Arc::default(),
         wakefulness: Wakefulness::new(now()),
         unreached: Mutex::default(),
+        unsupported: Mutex::default(),
         supervisors: Supervisors::default(),
         choices,
         runtime: Handle::current(),

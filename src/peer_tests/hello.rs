@@ -4,6 +4,8 @@ use std::assert_matches;
 
 use super::fake::{Closed, Fake, closed, control_frame, encode, open, open_handshake, read_hello};
 use super::*;
+use crate::api::membership::health::HealthIssue;
+use crate::connection::establish::{Accepted, identify_address};
 use crate::error::{AuthError, ConnectError};
 use crate::identity::HandshakeRole;
 use crate::transport::Connection;
@@ -65,6 +67,28 @@ async fn old_node_does_not_block_its_address() {
         assert_eq!(refused.err().map(|closed| closed.code), Some(CloseCode::UNSUPPORTED_VERSION));
     }
     assert!(fake.join_as(&world.a, |_| {}).await.is_ok());
+}
+
+#[tokio::test(start_paused = true)]
+async fn health_names_an_old_node_for_a_minute_after_each_refusal() {
+    let world = World::new().await;
+    let fake = world.member("x@10.0.0.9:4370");
+    let address = "10.0.0.9:4370".parse().unwrap();
+    let old: Modify = |hello| hello.minor = 1;
+    let assert_reported = async || {
+        sleep(secs(59)).await;
+        assert_eq!(world.a.health().issues(), [HealthIssue::UnsupportedVersion { address }]);
+        sleep(secs(2)).await;
+        assert!(world.a.health().is_healthy());
+    };
+    assert!(fake.join_as(&world.a, old).await.is_err());
+    assert_reported().await;
+    let (_, dialled) = tokio::join!(fake.admit_as(old), world.connect(fake.name()));
+    assert_eq!(dialled, Err(ConnectError::UnsupportedVersion));
+    assert_reported().await;
+    let seed = identify_address(world.a.shared(), address, Accepted::Authenticated);
+    assert_eq!(tokio::join!(fake.admit_as(old), seed).1, Err(ConnectError::UnsupportedVersion));
+    assert_reported().await;
 }
 
 type Modify = fn(&mut Hello);

@@ -1,4 +1,4 @@
-//! Causes of failed direct dials, for errors, the log and the health.
+//! Causes of failed connections, for errors, the log and the health.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -59,6 +59,18 @@ impl Shared {
         if endpoint.faults().blame(**address, dialled) {
             self.event_log.no_direct_path(&peer, error);
         }
+    }
+
+    /// Records the error of a handshake if the releases of the two nodes do not work together.
+    pub(crate) fn record_if_unsupported(&self, address: SocketAddr, error: &ConnectError) {
+        if *error == ConnectError::UnsupportedVersion {
+            *lock(&self.unsupported) = Some((address, now()));
+        }
+    }
+
+    /// Returns the peer of the last such handshake, if that is recent.
+    pub(crate) fn unsupported_peer(&self) -> Option<SocketAddr> {
+        lock(&self.unsupported).filter(|(_, at)| now() < *at + REPORT_TIME).map(|(address, _)| address)
     }
 
     /// Records that an operation has found no direct path to a member.

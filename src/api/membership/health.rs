@@ -1,6 +1,7 @@
 //! Health of a node and its view of the cluster.
 
 use std::fmt;
+use std::net::SocketAddr;
 use std::sync::{Arc, Weak};
 use std::time::SystemTime;
 
@@ -160,6 +161,13 @@ pub enum HealthIssue {
     /// The member of this gate, or of the gate of this guest, is cut off from its cluster or from the host of a queue.
     /// Guests move to a better gate if there is one.
     GateCutOff,
+    /// Within the last minute, a handshake of this node has failed with [`ConnectError::UnsupportedVersion`]. Other members may
+    /// still list that peer as alive. Messages and calls cannot reach it, and registrations may time out.
+    #[non_exhaustive]
+    UnsupportedVersion {
+        /// Address of the last such peer.
+        address: SocketAddr,
+    },
 }
 
 impl fmt::Display for HealthIssue {
@@ -181,6 +189,9 @@ impl fmt::Display for HealthIssue {
                 write!(f, "{} is alive, but no path reaches it: {}", peer.name(), error.with_cause())
             }
             Self::GateCutOff => f.write_str("the member of the gate is cut off from its cluster"),
+            Self::UnsupportedVersion { address } => {
+                write!(f, "no connection with the node at {address}: {}", ConnectError::UnsupportedVersion)
+            }
             Self::Left => f.write_str("the node has left the cluster"),
             Self::Suspected(nodes) => write!(f, "suspected members: {}", names(nodes)),
             Self::Died(nodes) => write!(f, "members declared dead within the last minute: {}", names(nodes)),
@@ -245,6 +256,7 @@ pub(crate) fn health(shared: &Shared) -> Health {
     let other_issues = [
         expires_soon(&shared.tls).map(|at| HealthIssue::CertificateExpires { at }),
         shared.members.lacks_room(config.max_members).then_some(HealthIssue::MemberListFull),
+        shared.unsupported_peer().map(|address| HealthIssue::UnsupportedVersion { address }),
         shared.names.status().lacks_entries.then_some(HealthIssue::RegistryFull),
         shared.members.unreachable().map(|Unreachable { peer, reason }| HealthIssue::Unreachable { peer, reason }),
     ];
