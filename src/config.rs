@@ -149,7 +149,7 @@ pub struct Config {
     /// | large requests | Streamed requests above 16 KiB that exceed their window, until they are read. | Senders wait. | 256 MiB | `large_message_budget` | 2 |
     /// | stream readers | 8 KiB for each incoming stream. Without a sum, it has room for all calls of one peer. | Streaming calls fail with `Overloaded`. | 288 MiB | `large_message_budget` | 4 |
     /// | large frames | Incomplete frames above 64 KiB. | The frames wait. | 256 MiB | `large_message_budget` | 2 |
-    /// | small frames | Other incomplete messages and calls, and messages that wait for an earlier one. | From 75 % on, each connection uses 2 MiB of spare memory. A session ends if its host exceeds its share. | 256 MiB | `large_message_budget` | 4 |
+    /// | small frames | Other incomplete messages and calls. | From 75 % on, each connection uses 2 MiB of spare memory. A session ends if its host exceeds its share. | 256 MiB | `large_message_budget` | 4 |
     /// | waiting data | Data in QUIC whose frame is waiting for memory. | The sender pauses its large frames, and the window of its connection grows by 25 %. | 256 MiB | `large_message_budget` | 2 |
     /// | receive windows | The growth of the windows of connections. | Idle connections are replaced. | 256 MiB | `large_message_budget` | 2 |
     /// | sent data | Unacknowledged data beyond 8 MiB per connection. | Transfers are slower. | 256 MiB | `large_message_budget` | 1 |

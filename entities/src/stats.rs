@@ -130,13 +130,15 @@ pub struct HostStats {
     pub store_error: Option<String>,
     /// The key and the reason of the last activation that has failed.
     pub activation_error: Option<String>,
-    /// Keys in the shards of this host whose last activation could not read the stored state, counted up to 1,000.
+    /// Keys in the shards of this host whose last activation could not read the stored state, counted up to 1,000. It is
+    /// always present.
     pub unreadable: Option<u64>,
     /// All hosts that had a row at the last read of the store, including this one.
     pub hosts: Vec<ListedHost>,
     /// Shards without an owner at that read.
     pub unowned_shards: u64,
-    /// Hosts of this kind and cluster that use another store. They serve the same keys, so the data is split.
+    /// Hosts of this kind and cluster that use another store. They serve the same keys, so the data is split. It is
+    /// always present.
     pub other_stores: Option<Vec<NodeId>>,
     /// Present if the kind has timers.
     pub timers: Option<TimerStats>,

@@ -30,7 +30,7 @@ pub(crate) enum Pool {
     StreamReaders,
     /// Incomplete frames above 64 KiB. Without it, they wait.
     LargeFrames,
-    /// Smaller ones, and messages that wait for an earlier one. Without it, the session ends.
+    /// Smaller ones. Without it, the session ends.
     SmallFrames,
     /// Data in QUIC whose stream waits for memory or for the node task. Without it, the whole connection waits.
     WaitingData,
