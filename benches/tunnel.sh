@@ -9,7 +9,7 @@
 # `PROGRAM` is the path of `tunnel.rs`, if it is already built. Needs iproute2, nftables, nginx, OpenSSL 3, Python, and
 # root or user namespaces.
 cd "$(dirname "$0")/.."
-. examples/common/office.sh
+. tests/scripts/common/office.sh
 
 if [ "${1-}" != --inside ]; then
     require_office
@@ -22,7 +22,7 @@ if [ "${1-}" != --inside ]; then
 fi
 shift
 
-. examples/common/cluster.sh
+. tests/scripts/common/cluster.sh
 node_command=("$PROGRAM")
 identity=("$work/cookie")
 

@@ -145,9 +145,9 @@ def write_program(directory, item, methods):
     return source
 
 
-def build_dependencies(targets):
-    """Returns the command that compiles a program with the libraries of these targets."""
-    cargo = ["cargo", "build", "--locked", "--message-format", "json-render-diagnostics", *targets]
+def build_dependencies(command):
+    """Returns the command that compiles a program with the libraries that this command of Cargo builds."""
+    cargo = ["cargo", *command, "--locked", "--message-format", "json-render-diagnostics"]
     output = subprocess.check_output(cargo, cwd=pathlib.Path(__file__).resolve().parent.parent)
     rustc = ["env", "CARGO_PKG_NAME=shop", "rustc", "--edition=2024"]
     for message in map(json.loads, output.splitlines()):
@@ -177,8 +177,7 @@ def check_library(rustc):
 
 
 def check(directory, items):
-    # These packages have the features of `.ci/build`, so its library is reused.
-    rustc = build_dependencies(["--workspace", "--exclude", "*replicated*", "--profile", "full", "--test", "entities"])
+    rustc = build_dependencies(["programs", "--test", "entities"])
     check_library(rustc)
     excessive = []
     for item in items:
@@ -207,7 +206,7 @@ def build_program(rustc, source):
 
 
 def compare(directory, items, rounds):
-    rustc = build_dependencies(["--release", "--package=distribute-benches", "--package=distribute-entities",
+    rustc = build_dependencies(["build", "--release", "--package=distribute-benches", "--package=distribute-entities",
                                 "--bench", "ordinary", "--bench", "entities"])
     few, many = 2, 26
     builds = {(item, methods): [] for item in ["tarpc", *items] for methods in (few, many)}

@@ -6,7 +6,7 @@
 #
 # The default is 200 nodes. DURATION sets the seconds of each measurement of CPU time; the default is 10.
 cd "$(dirname "$0")/.."
-. examples/common/cluster.sh
+. tests/scripts/common/cluster.sh
 mode=${1:-tool} nodes=${2:-200} duration=${DURATION:-10}
 cargo build --quiet --locked --release --package distribute-cli --bins --examples
 built=${CARGO_TARGET_DIR:-target}/release

@@ -2,15 +2,16 @@
 #
 #   docker build --file deploy/Dockerfile --tag gateway .
 #
-# For your own service, add `--build-arg PACKAGE=NAME`.
+# For your own service, add `--build-arg PACKAGE=NAME`. If its program has another package, `OPTIONS` selects that for Cargo.
 ARG PACKAGE=gateway
 
 FROM rust:1-slim-trixie AS build
 ARG PACKAGE
+ARG OPTIONS="--package $PACKAGE"
 WORKDIR /source
 COPY . .
 RUN --mount=type=cache,target=/usr/local/cargo/registry --mount=type=cache,target=/source/target \
-    cargo build --locked --release --package $PACKAGE && cp target/release/$PACKAGE /usr/local/bin/
+    cargo build --locked --release $OPTIONS && cp target/release/$PACKAGE /usr/local/bin/
 
 FROM debian:trixie-slim
 ARG PACKAGE

@@ -7,7 +7,7 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 docker info >/dev/null 2>&1 || { echo "SKIPPED: there is no Docker engine" >&2; exit 77; }
 docker compose version >/dev/null 2>&1 || { echo "SKIPPED: there is no \`docker compose\`" >&2; exit 77; }
-. examples/common/cluster.sh
+. tests/scripts/common/cluster.sh
 
 project=distribute-test-$$
 gateway() { docker compose --progress quiet --project-name "$project-gateway" --file deploy/compose.yaml "$@"; }

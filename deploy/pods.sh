@@ -1,17 +1,18 @@
 # Runs the pods of a manifest as plain processes. Each pod has the variables of the manifest, a network namespace, a volume,
 # and a new address at each start. A hosts file replaces DNS. Sourced at the top of the repository, with these variables:
 #
-#   script, package, manifest    paths of the caller and of its manifest, and the package of its program
-#   ip_versions                  the script runs once for each, with the arguments `--inside VERSION`
+#   script, manifest    paths of the caller and of its manifest
+#   program, options    name of its program, and the options with which Cargo builds that
+#   ip_versions         the script runs once for each, with the arguments `--inside VERSION`
 #
 # Needs a C compiler, curl, `ip` (iproute2) and the right to create namespaces. Ends with 77 if the machine does not allow it.
-. examples/common/programs.sh
+. tests/scripts/common/programs.sh
 
 skip() { echo "SKIPPED: $*" >&2; exit 77; }
 
 if [ "${1-}" != --inside ]; then
     for tool in cc curl ip unshare; do command -v "$tool" >/dev/null || skip "there is no $tool"; done
-    build_programs --package "$package"
+    build_programs $options
     # All processes and devices end with these namespaces.
     own=(--net --mount --pid --fork --kill-child)
     trial='mount -t tmpfs none /run && ip link add test type bridge && ip address add fd00::1/64 dev test'
@@ -23,8 +24,8 @@ if [ "${1-}" != --inside ]; then
     skip "this machine allows no network namespaces with bridges and IPv6"
 fi
 
-. examples/common/cluster.sh
-program=$PROGRAMS/$package
+. tests/scripts/common/cluster.sh
+program=$PROGRAMS/$program
 service=$(sed -n 's/^  serviceName: //p' "$manifest")
 volume=$(sed -n '/^  volumeClaimTemplates:/,$s/^ *name: //p' "$manifest")
 mount_path=$(grep -A 1 -e "- name: $volume\$" "$manifest" | sed -n 's/ *mountPath: //p')

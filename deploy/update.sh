@@ -4,7 +4,8 @@
 #
 #   deploy/update.sh
 cd "$(dirname "$0")/.."
-script=deploy/update.sh package=gateway manifest=deploy/kubernetes.yaml ip_versions="4 6"
+script=deploy/update.sh manifest=deploy/kubernetes.yaml ip_versions="4 6"
+program=gateway options="--package gateway"
 . deploy/pods.sh
 
 pods=(gateway-0 gateway-1 gateway-2)

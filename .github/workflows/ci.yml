@@ -13,70 +13,64 @@ permissions:
 
 env:
   CARGO_TERM_COLOR: always
+  FORBID_SKIPS: "1"
 
 jobs:
-  # `run` and `long` pin the compiler with which the limits in benches/weight.py and benches/messages/limits.rs were measured.
-  run:
+  change:
+    strategy:
+      fail-fast: false
+      matrix:
+        include:
+          - { command: .ci/run, minutes: 60 }
+          - { command: .ci/long released-programs released-nodes, minutes: 60 }
+          - { command: .ci/extra api deny, minutes: 30 }
+          - { command: .ci/extra size, minutes: 30 }
+          - { command: .ci/extra ring, minutes: 45 }
+          - { command: .ci/extra platforms, minutes: 30 }
+    name: ${{ matrix.command }}
     runs-on: ubuntu-24.04
-    timeout-minutes: 60
-    steps:
-      - uses: actions/checkout@v6
+    timeout-minutes: ${{ matrix.minutes }}
+    steps: &steps
+      - uses: actions/checkout@v7
+        with:
+          fetch-depth: 0 # contains the previous release
+      # The limits in benches/weight.py and benches/messages/limits.rs were measured with this compiler.
       - uses: dtolnay/rust-toolchain@1.100.1
         with:
           components: clippy, rustfmt
+      - uses: taiki-e/install-action@v2
+        with:
+          tool: cargo-nextest,cargo-deny,cargo-fuzz,cargo-semver-checks
       # Ubuntu gives users no rights in their own namespaces, and does not let them load the modules for bridges and NATs.
       - name: Allow network namespaces
         run: |
           sudo sysctl --write kernel.apparmor_restrict_unprivileged_userns=0
           sudo modprobe --all bridge tun veth nf_tables nft_chain_nat nft_ct nft_masq nft_nat
-      - run: .ci/run
-        env:
-          FORBID_SKIPS: "1"
+      - run: ${{ matrix.command }}
 
-  # Each night selects all groups of steps of `.ci/long`, and each change the checks against the previous release.
-  groups:
-    runs-on: ubuntu-24.04
-    timeout-minutes: 5
-    outputs:
-      names: ${{ steps.list.outputs.names }}
-    steps:
-      - uses: actions/checkout@v6
-      - id: list
-        run: |
-          if [[ $GITHUB_EVENT_NAME = schedule || $GITHUB_EVENT_NAME = workflow_dispatch ]]; then
-            # `compat` and `searches` are too long for one job each.
-            .ci/long --list | cut -d ' ' -f 1 | sed -E '/^(compat|searches):/!s/:.*//' | cut -d : -f 1,2 | sort -u |
-              grep -vxE 'compat:(feeds|bridge)' # parts of `compat:processes`
-          else
-            printf '%s\n' programs compat:processes compat:voters
-          fi >"$RUNNER_TEMP/names"
-          echo "names=$(jq --raw-input . "$RUNNER_TEMP/names" | jq --slurp --compact-output .)" >>"$GITHUB_OUTPUT"
-
-  long:
-    needs: groups
+  night:
+    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
     strategy:
       fail-fast: false
       matrix:
-        group: ${{ fromJSON(needs.groups.outputs.names) }}
+        command:
+          - .ci/long
+          - .ci/extra instructions shuttle abort beside zenoh erlang mosquitto fuzz
+          - .ci/extra python typescript browsers bridge-load iperf docker
+          - .ci/extra mutations
+          - .ci/extra arm
+          - LARGE=1 .ci/searches mixed
+          - LARGE=1 .ci/searches fanout
+          - LARGE=1 .ci/searches protocols elections
+          - LARGE=1 .ci/searches names
+          - LARGE=1 .ci/searches nodes real-time
+          - LARGE=1 .ci/searches entities feeds backlogs
+    name: ${{ matrix.command }}
     runs-on: ubuntu-24.04
     timeout-minutes: 240
-    steps:
-      - uses: actions/checkout@v6
-        with:
-          fetch-depth: 0 # contains the previous release
-      - uses: dtolnay/rust-toolchain@1.100.1
-        with:
-          components: clippy
-      - name: Allow network namespaces
-        run: |
-          sudo sysctl --write kernel.apparmor_restrict_unprivileged_userns=0
-          sudo modprobe --all bridge tun veth nf_tables nft_chain_nat nft_ct nft_masq nft_nat
-      - run: .ci/long "$GROUP"
-        env:
-          FORBID_SKIPS: "1"
-          GROUP: ${{ matrix.group }}
+    steps: *steps
 
-  test:
+  systems:
     strategy:
       fail-fast: false
       matrix:
@@ -84,50 +78,11 @@ jobs:
     runs-on: ${{ matrix.os }}
     timeout-minutes: 90
     steps:
-      - uses: actions/checkout@v6
+      - uses: actions/checkout@v7
       - uses: dtolnay/rust-toolchain@stable
+      - uses: taiki-e/install-action@v2
+        with:
+          tool: cargo-nextest
       - run: cargo test --locked --no-fail-fast
-      - run: cargo full --locked --no-fail-fast
+      - run: cargo optimized --locked
         if: ${{ !cancelled() }}
-
-  semver:
-    runs-on: ubuntu-24.04
-    timeout-minutes: 30
-    steps:
-      - uses: actions/checkout@v6
-        with:
-          fetch-depth: 0
-      - uses: dtolnay/rust-toolchain@stable
-      - run: cargo install --locked cargo-semver-checks
-      - run: tests/compat/check.sh api
-
-  ring:
-    runs-on: ubuntu-24.04
-    timeout-minutes: 45
-    steps:
-      - uses: actions/checkout@v6
-      - uses: dtolnay/rust-toolchain@stable
-        with:
-          components: clippy
-      - run: .ci/ring
-
-  # Other systems and processors: the library, the tool, `ring`, the examples and the databases of entities.
-  platforms:
-    runs-on: ubuntu-24.04
-    timeout-minutes: 30
-    steps:
-      - uses: actions/checkout@v6
-      - run: .ci/platforms
-      - run: .ci/platforms --package distribute-cli
-      - run: .ci/platforms --package distribute --no-default-features --features ring,sim
-      - run: .ci/platforms --package distribute-examples
-      - run: .ci/platforms --package distribute-entities --features guests,metrics,postgres,replicated
-
-  deny:
-    runs-on: ubuntu-24.04
-    timeout-minutes: 10
-    steps:
-      - uses: actions/checkout@v6
-      - uses: EmbarkStudios/cargo-deny-action@v2
-        with:
-          arguments: --workspace --all-features

@@ -15,4 +15,7 @@ pub mod rounds;
 pub mod table;
 pub mod tcp;
 
+// Only `bridge.rs` needs it, but a dev-dependency cannot be optional.
+#[cfg(feature = "bridge")]
+use distribute_http as _;
 pub use kit::figures;

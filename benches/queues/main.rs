@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! cargo bench --bench queues -- [rate] [latency] [backlog] [--loopback]
-//! .ci/entities cargo bench --bench queues -- transaction --loopback     PostgreSQL beside a long transaction
+//! .ci/postgres run cargo bench --bench queues -- transaction --loopback     PostgreSQL beside a long transaction
 //! ```
 //!
 //! The host or `nats-server` is another process, behind a link with an MTU of 1500. This process has 256 senders of 100 bytes,
@@ -161,6 +161,8 @@ fn main() {
         runtime.block_on(backlog());
     }
     if has("transaction") {
-        runtime.block_on(beside_transaction(&std::env::var("POSTGRES_URL").expect("`.ci/entities` sets POSTGRES_URL")));
+        runtime.block_on(beside_transaction(
+            &std::env::var("POSTGRES_URL").expect("`.ci/postgres run` sets POSTGRES_URL"),
+        ));
     }
 }

@@ -1,7 +1,7 @@
 //! The replicated store beside etcd and `SqliteStore`, its pauses, and large states.
 //!
 //! ```text
-//! cargo bench -p replicated-bench -- [writes] [queue] [pauses] [state] [--loopback] [--small]
+//! cargo bench --bench replicated --features replicated -- [writes] [queue] [pauses] [state] [--loopback] [--small]
 //! ```
 //!
 //! The three voters or servers of etcd are processes behind a link with an MTU of 1500, and sync their files in the temporary

@@ -5,7 +5,10 @@
 name: auction
 
 x-node: &node
-  build: { context: ../.., dockerfile: deploy/Dockerfile, args: { PACKAGE: replicated-auction } }
+  build:
+    context: ../..
+    dockerfile: deploy/Dockerfile
+    args: { PACKAGE: replicated-auction, OPTIONS: --bin replicated-auction --features replicated-auction }
   restart: unless-stopped
   stop_grace_period: 20s
   healthcheck:

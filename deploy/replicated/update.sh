@@ -3,7 +3,8 @@
 #
 #   deploy/replicated/update.sh
 cd "$(dirname "$0")/../.."
-script=deploy/replicated/update.sh package=replicated-auction manifest=deploy/replicated/kubernetes.yaml ip_versions=4
+script=deploy/replicated/update.sh manifest=deploy/replicated/kubernetes.yaml ip_versions=4
+program=replicated-auction options="--bin replicated-auction --features replicated-auction"
 . deploy/pods.sh
 
 pods=(auction-0 auction-1 auction-2)

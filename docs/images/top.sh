@@ -3,7 +3,7 @@
 #
 #   docs/images/top.sh
 cd "$(dirname "$0")/../.."
-. examples/common/cluster.sh
+. tests/scripts/common/cluster.sh
 cargo build --quiet --locked --package distribute-cli --bins --examples
 built=${CARGO_TARGET_DIR:-target}/debug
 

@@ -6,9 +6,9 @@
 //! On three machines, with a database that exists:
 //!
 //! ```text
-//! cargo run -p rooms -- --name a@10.0.0.1 --cookie-file cluster.cookie --postgres URL
-//! cargo run -p rooms -- --name b@10.0.0.2 --cookie-file cluster.cookie --join a@10.0.0.1 --postgres URL
-//! cargo run -p rooms -- --name c@10.0.0.3 --cookie-file cluster.cookie --join a@10.0.0.1 --post 60
+//! cargo run --bin rooms --features rooms -- --name a@10.0.0.1 --cookie-file cluster.cookie --postgres URL
+//! cargo run --bin rooms --features rooms -- --name b@10.0.0.2 --cookie-file cluster.cookie --join a@10.0.0.1 --postgres URL
+//! cargo run --bin rooms --features rooms -- --name c@10.0.0.3 --cookie-file cluster.cookie --join a@10.0.0.1 --post 60
 //! ```
 //!
 //! Restart or kill a host while the third node posts. A host stops when its input ends. Without a database server, start

@@ -26,7 +26,7 @@ import subprocess, sys, tempfile, threading, time, types, uuid
 
 HERE = pathlib.Path(__file__).resolve().parent
 sys.dont_write_bytecode = True
-sys.path.append(str(HERE / "../../examples/common"))
+sys.path.append(str(HERE / "../../tests/scripts/common"))
 from web import TIMEOUT, Browser, cleanup, request, start, start_driver, until
 
 HEADERS = {"authorization": "Bearer token", "content-type": "application/json"}

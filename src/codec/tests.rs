@@ -71,7 +71,7 @@ fn trailing_bytes_are_rejected_unless_allowed() {
 
 /// Small numbers and empty lists take one byte each on the wire and many in memory.
 #[test]
-#[cfg_attr(not(feature = "_slow-tests"), ignore = "slow")]
+#[ignore = "slow"]
 fn values_larger_in_memory_than_encoded_are_decoded() {
     for size in [0, 1, 4_000, 100_000] {
         assert_round_trip(&vec![7u128; size]);
@@ -223,7 +223,7 @@ fn nesting_limit_is_lower_for_large_values() {
 
 /// All limits at once, in a small stack.
 #[test]
-#[cfg_attr(not(feature = "_slow-tests"), ignore = "slow")]
+#[ignore = "slow"]
 fn decoder_handles_hostile_bytes_in_bounded_time() {
     on_small_stack(|| {
         for byte in [0, 1, 2, 7, 0x9f, 0xbf, 250, 251, 252, 253, 255] {

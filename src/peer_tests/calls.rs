@@ -206,7 +206,7 @@ async fn streams_for_items_are_limited_by_the_calls_and_carry_only_items() {
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg_attr(not(feature = "_slow-tests"), ignore = "slow")]
+#[ignore = "slow"]
 async fn readers_of_item_streams_share_a_budget() {
     const CALLS_OPEN: u64 = 6;
     let config = Config::with(|config| {
@@ -404,7 +404,7 @@ async fn large_call_may_be_reset_but_not_truncated() {
 /// Floods of meaningless frames are dropped and counted. They fill no buffers, and other calls of the same peer
 /// continue.
 #[tokio::test(start_paused = true)]
-#[cfg_attr(not(feature = "_slow-tests"), ignore = "slow")]
+#[ignore = "slow"]
 async fn flood_of_frames_for_unknown_calls_is_dropped() {
     const FLOOD: u64 = 50_000;
     let mut world = World::new().await;
@@ -489,7 +489,7 @@ async fn unread_streaming_calls_are_bounded() {
 /// other tests also allocate memory.
 #[test]
 #[cfg_attr(not(target_os = "linux"), ignore = "reads the memory use from /proc")]
-#[cfg_attr(all(target_os = "linux", not(feature = "_slow-tests")), ignore = "slow")]
+#[cfg_attr(target_os = "linux", ignore = "slow")]
 fn memory_of_concurrent_calls_is_bounded() {
     run_alone("peer_tests::calls::concurrent_calls", |command| command.env(ALONE, "1"));
 }

@@ -65,7 +65,7 @@ async fn call_to_restarted_node_waits_for_its_session() {
 
 /// The dial fails while the idle connection is still closing, and its request is cancelled.
 #[tokio::test(start_paused = true)]
-#[cfg_attr(not(feature = "_slow-tests"), ignore = "slow")]
+#[ignore = "slow"]
 async fn request_after_a_failed_dial_dials_again() {
     let (network, _cookie, a, b) = pair(Config::with(|config| config.connection.handshake_timeout = millis(150))).await;
     let session = a.shared().session(b.name()).unwrap();

@@ -521,7 +521,7 @@ async fn flow_to_one_mailbox_too_many_ends_the_session() {
 /// tests also allocate memory.
 #[test]
 #[cfg_attr(not(target_os = "linux"), ignore = "reads the memory use from /proc")]
-#[cfg_attr(all(target_os = "linux", not(feature = "_slow-tests")), ignore = "slow")]
+#[cfg_attr(target_os = "linux", ignore = "slow")]
 fn unread_messages_do_not_keep_long_headers_in_memory() {
     run_alone("peer_tests::credit::long_headers", |command| command.env(ALONE, "1"));
 }

@@ -131,7 +131,7 @@ async fn close_of_abandoned_dial_draws_no_retry() {
 
 /// The first flight of a dial has two packets, and each may draw a Retry.
 #[tokio::test(start_paused = true)]
-#[cfg_attr(not(feature = "_slow-tests"), ignore = "slow")]
+#[ignore = "slow"]
 async fn nodes_with_old_cookie_draw_at_most_two_retries_per_dial() {
     for is_one_host in [false, true] {
         let (network, old) = (Network::new(1), Cookie::generate());

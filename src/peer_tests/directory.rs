@@ -109,7 +109,7 @@ async fn frames_keep_their_order_after_reconnect() {
 
 /// Frames are queued shortly before the connection reaches its idle timeout, while it closes, and afterwards.
 #[tokio::test(start_paused = true)]
-#[cfg_attr(not(feature = "_slow-tests"), ignore = "slow")]
+#[ignore = "slow"]
 async fn frames_sent_during_graceful_close_arrive() {
     let (_network, a, b) = pair().await;
     let to_a = session(&b, &a);
@@ -250,7 +250,7 @@ async fn down_frame_contains_message_count_of_each_flow() {
 
 /// The connection sends pings as long as a monitor exists. Then it reaches its idle timeout.
 #[tokio::test(start_paused = true)]
-#[cfg_attr(not(feature = "_slow-tests"), ignore = "slow")]
+#[ignore = "slow"]
 async fn connection_with_monitors_is_kept_alive() {
     let (network, a, b) = pair().await;
     let to_b = session(&a, &b);
@@ -365,7 +365,7 @@ async fn mailbox_that_closes_while_being_tracked_is_reported_or_rejected() {
 
 /// A member sends invalid data on its directory stream. Its session ends, and other nodes are not affected.
 #[tokio::test(start_paused = true)]
-#[cfg_attr(not(feature = "_slow-tests"), ignore = "slow")]
+#[ignore = "slow"]
 async fn garbage_among_directory_frames_ends_the_session() {
     let mut world = World::new().await;
     let fake = world.member("x@10.0.0.9:4370");
@@ -528,7 +528,7 @@ async fn missing_frame_ends_the_session() {
 
 /// A flood of valid frames uses no more memory than one connection may, and A and B are not affected.
 #[tokio::test(start_paused = true)]
-#[cfg_attr(not(feature = "_slow-tests"), ignore = "slow")]
+#[ignore = "slow"]
 async fn flood_of_valid_frames_does_not_disturb_others() {
     let mut world = World::new().await;
     let fake = world.member("x@10.0.0.9:4370");

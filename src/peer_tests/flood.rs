@@ -51,7 +51,7 @@ async fn garbage_at_the_socket_is_dropped() {
 /// `LONG_TESTS=1` sends 100,000.
 #[test]
 #[cfg_attr(not(target_os = "linux"), ignore = "reads the memory use from /proc")]
-#[cfg_attr(all(target_os = "linux", not(feature = "_slow-tests")), ignore = "slow")]
+#[cfg_attr(target_os = "linux", ignore = "slow")]
 fn half_open_handshakes_are_bounded() {
     run_in_child("peer_tests::flood::half_open_handshakes");
 }
@@ -60,7 +60,7 @@ fn half_open_handshakes_are_bounded() {
 /// often are ignored, and an honest node is accepted.
 #[test]
 #[cfg_attr(not(target_os = "linux"), ignore = "reads the memory use from /proc")]
-#[cfg_attr(all(target_os = "linux", not(feature = "_slow-tests")), ignore = "slow")]
+#[cfg_attr(target_os = "linux", ignore = "slow")]
 fn handshakes_with_wrong_cookie_are_bounded() {
     run_in_child("peer_tests::flood::handshakes_with_wrong_cookie");
 }
@@ -178,7 +178,7 @@ async fn handshakes_with_wrong_cookie() {
 
 /// Members that complete the TLS handshake and then send nothing.
 #[tokio::test(start_paused = true)]
-#[cfg_attr(not(feature = "_slow-tests"), ignore = "slow")]
+#[ignore = "slow"]
 async fn connections_without_hello_are_bounded() {
     let config = Config::with(|config| config.admission.max_handshakes = 32);
     let mut world = World::with(config).await;
@@ -203,7 +203,7 @@ async fn connections_without_hello_are_bounded() {
 
 /// Members that repeatedly stop in the middle of the HELLO exchange leave no state.
 #[tokio::test(start_paused = true)]
-#[cfg_attr(not(feature = "_slow-tests"), ignore = "slow")]
+#[ignore = "slow"]
 async fn abandoned_hello_exchanges_leave_no_state() {
     let mut world = World::new().await;
     for n in 0..100u8 {
@@ -226,14 +226,14 @@ pub(crate) fn resident_kib() -> u64 {
 /// One host uses many names, and opens as many streams as possible on each connection. Each stream starts a large frame
 /// that is never completed.
 #[tokio::test(start_paused = true)]
-#[cfg_attr(not(feature = "_slow-tests"), ignore = "slow")]
+#[ignore = "slow"]
 async fn unfinished_frames_of_one_host_are_bounded() {
     send_unfinished_frames(20, (1 << 20) - 1000, 9_000).await;
 }
 
 /// Each session declares nearly the maximum number of types or methods, with long names.
 #[tokio::test(start_paused = true)]
-#[cfg_attr(not(feature = "_slow-tests"), ignore = "slow")]
+#[ignore = "slow"]
 async fn declared_schemas_of_one_host_are_bounded() {
     const MIB: usize = 1 << 20;
     let tag = "t".repeat(250);
@@ -288,7 +288,7 @@ async fn declared_shapes_of_one_host_are_bounded() {
 
 /// One host leaves many frames of less than 64 KiB almost complete.
 #[tokio::test(start_paused = true)]
-#[cfg_attr(not(feature = "_slow-tests"), ignore = "slow")]
+#[ignore = "slow"]
 async fn small_unfinished_frames_of_one_host_are_bounded() {
     send_unfinished_frames(50, 30_000, 500).await;
 }

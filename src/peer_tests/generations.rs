@@ -178,7 +178,7 @@ async fn invalid_generation_in_close_reason_is_ignored() {
 
 /// Another generation claims the name of an idle session. The old generation is probed without a disturbance.
 #[tokio::test(start_paused = true)]
-#[cfg_attr(not(feature = "_slow-tests"), ignore = "slow")]
+#[ignore = "slow"]
 async fn idle_session_survives_duplicate_node() {
     let mut world = World::new().await;
     let c = node(&world.network, &world.cookie, "c@10.0.0.3:4370", Config::default()).await;
@@ -251,7 +251,7 @@ async fn cancelled_dial_leaves_no_state() {
 
 /// When the node closes an established connection, only the attacker's session ends.
 #[tokio::test(start_paused = true)]
-#[cfg_attr(not(feature = "_slow-tests"), ignore = "slow")]
+#[ignore = "slow"]
 async fn disconnect_ends_session_of_unresponsive_peer() {
     let mut world = World::new().await;
     let fake = world.member("x@10.0.0.9:4370");

@@ -151,7 +151,7 @@ async fn false_reports_count_only_for_messages_that_were_sent() {
 /// Sends and broadcasts of each kind wait while the frames arrive. The reader of the control stream handles these frames,
 /// so a panic leaves the next ping without a response.
 #[tokio::test(start_paused = true)]
-#[cfg_attr(not(feature = "_slow-tests"), ignore = "slow")]
+#[ignore = "slow"]
 async fn random_grants_and_reports_cause_no_panic() {
     const GROUP: Group<Bytes> = Group::new("group");
     const MAILBOXES: u64 = 12;

@@ -63,7 +63,7 @@ async fn pair(config: Config) -> (Node, Node) {
 /// Members on both nodes, some of them slower, receive direct messages and broadcasts of all sizes. Each member
 /// receives exactly the messages that were reported as delivered, in the order of sending.
 #[tokio::test(start_paused = true)]
-#[cfg_attr(not(feature = "_slow-tests"), ignore = "slow")]
+#[ignore = "slow"]
 async fn broadcasts_and_sends_arrive_in_sending_order() {
     for seed in 0..6 {
         let mut rng = fastrand::Rng::with_seed(seed);
@@ -133,7 +133,7 @@ async fn broadcasts_and_sends_arrive_in_sending_order() {
 /// A member that does not read is skipped once its mailbox is full.
 /// The others receive every message.
 #[tokio::test(start_paused = true)]
-#[cfg_attr(not(feature = "_slow-tests"), ignore = "slow")]
+#[ignore = "slow"]
 async fn blocked_member_does_not_delay_others() {
     let (a, b) = pair(Config::default()).await;
     let (mut stuck, mut reader) = (b.mailbox::<u64>(), b.mailbox::<u64>());
@@ -344,7 +344,7 @@ async fn unacknowledged_broadcasts_are_bounded() {
 
 /// A peer that broadcasts to unknown mailboxes and does not read the responses reaches its limit.
 #[tokio::test(start_paused = true)]
-#[cfg_attr(not(feature = "_slow-tests"), ignore = "slow")]
+#[ignore = "slow"]
 async fn unread_broadcast_acks_are_bounded() {
     let mut world = World::new().await;
     let fake = world.member("x@10.0.0.9:4370");

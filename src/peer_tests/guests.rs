@@ -145,7 +145,7 @@ async fn gate_accepts_skips_or_refuses_frames() {
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg_attr(not(feature = "_slow-tests"), ignore = "slow")]
+#[ignore = "slow"]
 async fn each_frame_on_each_kind_of_stream_has_its_decision() {
     let kinds = |stream| if StreamKind::from_byte(stream).is_some() { 0..=255 } else { 0x7f..=0x7f };
     check_table((0..=255).flat_map(|stream| kinds(stream).map(move |kind| (stream, kind)))).await;

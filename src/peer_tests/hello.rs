@@ -253,7 +253,7 @@ async fn datagrams_before_hello_are_ignored() {
 
 /// Every kind of delay ends at the same time limit.
 #[tokio::test(start_paused = true)]
-#[cfg_attr(not(feature = "_slow-tests"), ignore = "slow")]
+#[ignore = "slow"]
 async fn incomplete_hello_exchange_times_out() {
     let mut world = World::new().await;
     let fake = world.member("x@10.0.0.9:4370");
@@ -380,7 +380,7 @@ async fn broken_hello_exchange_is_rejected_at_once() {
 
 /// A connection that ends at any step of the handshake leaves no state, and the next one is accepted.
 #[tokio::test(start_paused = true)]
-#[cfg_attr(not(feature = "_slow-tests"), ignore = "slow")]
+#[ignore = "slow"]
 async fn connection_closed_during_handshake_leaves_no_state() {
     let mut world = World::new().await;
     let fake = world.member("x@10.0.0.9:4370");

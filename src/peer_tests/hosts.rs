@@ -70,7 +70,7 @@ async fn assert_connects_within(limit: Duration, from: &Node, to: &Node) {
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg_attr(not(feature = "_slow-tests"), ignore = "slow")]
+#[ignore = "slow"]
 async fn last_working_address_is_used_while_dns_fails() {
     let faults: [fn() -> DnsResponse; 3] = [|| failed(secs(10)), || failed(secs(0)), || found(secs(0), &[])];
     for (fault, has_dialled) in faults.into_iter().flat_map(|fault| [(fault, true), (fault, false)]) {

@@ -72,7 +72,7 @@ fn member_info(id: &NodeId) -> SwimFrame {
 
 /// A node that joins one member joins all. Probes keep succeeding for longer than the idle timeout.
 #[tokio::test(start_paused = true)]
-#[cfg_attr(not(feature = "_slow-tests"), ignore = "slow")]
+#[ignore = "slow"]
 async fn three_nodes_stay_connected_without_suspicion() {
     let (_network, _cookie, nodes) = three_members().await;
     let mut events = nodes[0].shared().members.subscribe();
@@ -226,7 +226,7 @@ async fn forged_newer_generation_does_not_end_session() {
 /// An attacker connects to one node under the name of an absent node, and reports that name to another, with the
 /// highest generation that they accept. The honest node can still return, whether its clock is right or ten years off.
 #[tokio::test(start_paused = true)]
-#[cfg_attr(not(feature = "_slow-tests"), ignore = "slow")]
+#[ignore = "slow"]
 async fn forged_high_generation_does_not_lock_out_node() {
     const DECADE: i64 = 10 * 365 * 86_400 * 1_000_000;
     for offset in [0, -DECADE, DECADE] {
@@ -346,7 +346,7 @@ async fn malformed_packet_does_not_end_session_but_stream_does() {
 
 /// A member that sends packets faster than they can be read loses only its own packets.
 #[tokio::test(start_paused = true)]
-#[cfg_attr(not(feature = "_slow-tests"), ignore = "slow")]
+#[ignore = "slow"]
 async fn flood_of_packets_does_not_disturb_others() {
     let mut world = World::new().await;
     let fake = world.member("x@10.0.0.9:4370");
@@ -462,7 +462,7 @@ async fn membership_and_gossip_work_over_real_sockets() {
 
 /// The lists of all nodes are full, and the new nodes find no room for most real members in the list of their seed.
 #[tokio::test(start_paused = true)]
-#[cfg_attr(not(feature = "_slow-tests"), ignore = "slow")]
+#[ignore = "slow"]
 async fn invented_members_do_not_keep_real_nodes_apart() {
     const NAME: crate::Name<u64> = crate::Name::new("service");
     let (max_members, invented) = if crate::test_env::is_long() { (16 * 1024, 17_000) } else { (300, 400) };

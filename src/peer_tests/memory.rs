@@ -126,7 +126,7 @@ async fn time_traffic(from: &Node, to: &Node) -> Duration {
 /// messages, then the remaining traffic.
 #[test]
 #[cfg_attr(not(target_os = "linux"), ignore = "reads the memory use from /proc")]
-#[cfg_attr(all(target_os = "linux", not(feature = "_slow-tests")), ignore = "slow")]
+#[cfg_attr(target_os = "linux", ignore = "slow")]
 fn memory_of_an_unread_mailbox_is_bounded() {
     run_in_child("unread_mailboxes");
 }
@@ -200,7 +200,7 @@ async fn unread_mailboxes() {
 /// traffic to other mailboxes is as fast as before.
 #[test]
 #[cfg_attr(not(target_os = "linux"), ignore = "reads the memory use from /proc")]
-#[cfg_attr(all(target_os = "linux", not(feature = "_slow-tests")), ignore = "slow")]
+#[cfg_attr(target_os = "linux", ignore = "slow")]
 fn thousand_unread_mailboxes_are_bounded_and_delay_no_other() {
     run_in_child("full_mailboxes");
 }
@@ -283,7 +283,7 @@ async fn full_mailboxes() {
 /// remains, and sends to them fail as closed.
 #[test]
 #[cfg_attr(not(target_os = "linux"), ignore = "reads the memory use from /proc")]
-#[cfg_attr(all(target_os = "linux", not(feature = "_slow-tests")), ignore = "slow")]
+#[cfg_attr(target_os = "linux", ignore = "slow")]
 fn closed_mailboxes_leave_no_state() {
     run_in_child("many_mailboxes");
 }
@@ -347,7 +347,7 @@ async fn expect_closed(remote: &Address<u64>) {
 /// constant.
 #[test]
 #[cfg_attr(not(target_os = "linux"), ignore = "reads the memory use from /proc")]
-#[cfg_attr(all(target_os = "linux", not(feature = "_slow-tests")), ignore = "slow")]
+#[cfg_attr(target_os = "linux", ignore = "slow")]
 fn small_messages_arrive_during_large_messages() {
     run_in_child("small_and_large_messages");
 }
@@ -411,7 +411,7 @@ async fn small_and_large_messages() {
 /// Opens as many sessions as there may be members. Most of them have no connection at any time.
 #[test]
 #[cfg_attr(not(target_os = "linux"), ignore = "reads the memory use from /proc")]
-#[cfg_attr(all(target_os = "linux", not(feature = "_slow-tests")), ignore = "slow")]
+#[cfg_attr(target_os = "linux", ignore = "slow")]
 fn idle_sessions_take_little_memory() {
     run_in_child("idle_sessions");
 }
@@ -445,7 +445,7 @@ async fn idle_sessions() {
 
 /// Of two idle sessions, the one without unread messages is ended, regardless of their idle times.
 #[tokio::test(start_paused = true)]
-#[cfg_attr(not(feature = "_slow-tests"), ignore = "slow")]
+#[ignore = "slow"]
 async fn session_with_unread_messages_is_kept_at_the_limit() {
     for sender in 0..2 {
         let (network, cookie) = (Network::new(7), Cookie::generate());
@@ -469,7 +469,7 @@ async fn session_with_unread_messages_is_kept_at_the_limit() {
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg_attr(not(feature = "_slow-tests"), ignore = "slow")]
+#[ignore = "slow"]
 async fn session_with_a_call_to_a_mailbox_is_kept_at_the_limit() {
     for callee in 0..2 {
         let (network, cookie) = (Network::new(7), Cookie::generate());

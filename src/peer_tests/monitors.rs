@@ -174,7 +174,7 @@ async fn stopping_node_resolves_all_monitors() {
 
 /// Monitors of many dead generations leave no state in a node.
 #[tokio::test(start_paused = true)]
-#[cfg_attr(not(feature = "_slow-tests"), ignore = "slow")]
+#[ignore = "slow"]
 async fn monitors_of_ended_generations_leave_no_state() {
     let world = World::new().await;
     let live = world.b.id();

@@ -37,7 +37,7 @@ fn unknown_frames() -> Vec<u8> {
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg_attr(not(feature = "_slow-tests"), ignore = "slow")]
+#[ignore = "slow"]
 async fn dialler_of_newer_version_stays_connected() {
     let mut world = World::new().await;
     let fake = world.member("x@10.0.0.9:4370");
@@ -58,7 +58,7 @@ async fn dialler_of_newer_version_stays_connected() {
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg_attr(not(feature = "_slow-tests"), ignore = "slow")]
+#[ignore = "slow"]
 async fn responder_of_newer_version_stays_connected() {
     let mut world = World::new().await;
     let fake = world.member("x@10.0.0.9:4370");

@@ -74,7 +74,7 @@ impl Attack {
 /// A member that sends the largest numbers can only end its own session. No task of the node panics, and other nodes
 /// are not affected.
 #[tokio::test(start_paused = true)]
-#[cfg_attr(not(feature = "_slow-tests"), ignore = "slow")]
+#[ignore = "slow"]
 async fn largest_numbers_in_frames_cause_no_panic() {
     let started = std::time::Instant::now();
     let world = World::new().await;

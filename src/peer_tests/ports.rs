@@ -96,7 +96,7 @@ impl Cluster {
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg_attr(not(feature = "_slow-tests"), ignore = "slow")]
+#[ignore = "slow"]
 async fn killed_nodes_are_dead_within_a_second() {
     for (size, victims) in [(2, 1), (3, 1), (4, 1), (13, 1), (3, 2), (7, 4)] {
         let mut times = Vec::new();
@@ -112,7 +112,7 @@ async fn killed_nodes_are_dead_within_a_second() {
 
 /// The packets of the calls draw all reports that the host of the victim allows.
 #[tokio::test(start_paused = true)]
-#[cfg_attr(not(feature = "_slow-tests"), ignore = "slow")]
+#[ignore = "slow"]
 async fn killed_node_under_load_is_dead_within_a_second() {
     const ECHO: crate::api::rpc::Method<(), ()> = crate::api::rpc::Method::new("echo");
     for (size, callers, latency) in [(2, 1, 1), (3, 1, 1), (3, 2, 1), (3, 2, 40), (7, 6, 1)] {
@@ -152,7 +152,7 @@ async fn one_false_report_does_not_shorten_the_wait_for_a_paused_node() {
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg_attr(not(feature = "_slow-tests"), ignore = "slow")]
+#[ignore = "slow"]
 async fn false_reports_during_a_short_pause_have_no_effect() {
     let cluster = Cluster::of(3, 1).await;
     cluster.network.reject_checks(ip(2), 2);
@@ -163,7 +163,7 @@ async fn false_reports_during_a_short_pause_have_no_effect() {
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg_attr(not(feature = "_slow-tests"), ignore = "slow")]
+#[ignore = "slow"]
 async fn node_behind_a_firewall_that_rejects_checks_survives_a_pause() {
     for is_rejected_from_start in [true, false] {
         let mut cluster = Cluster::of(if is_rejected_from_start { 2 } else { 3 }, 1).await;
@@ -178,7 +178,7 @@ async fn node_behind_a_firewall_that_rejects_checks_survives_a_pause() {
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg_attr(not(feature = "_slow-tests"), ignore = "slow")]
+#[ignore = "slow"]
 async fn false_reports_do_not_end_a_session_whose_path_is_cut_for_a_moment() {
     for cut_off in 0..2 {
         let cluster = Cluster::of(3, 1).await;
@@ -192,7 +192,7 @@ async fn false_reports_do_not_end_a_session_whose_path_is_cut_for_a_moment() {
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg_attr(not(feature = "_slow-tests"), ignore = "slow")]
+#[ignore = "slow"]
 async fn node_behind_a_nat_watches_a_port_and_survives_a_new_mapping() {
     let mut cluster = Cluster::of(2, 1).await;
     let nat = Nat::easy().forward(4370, (ip(2), 4370).into());
@@ -204,7 +204,7 @@ async fn node_behind_a_nat_watches_a_port_and_survives_a_new_mapping() {
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg_attr(not(feature = "_slow-tests"), ignore = "slow")]
+#[ignore = "slow"]
 async fn node_that_restarts_on_its_port_stays_alive() {
     for delay in [0, 100, 300, 600, 900].map(millis) {
         let mut cluster = Cluster::of(3, 1).await;
@@ -251,7 +251,7 @@ async fn idle_traffic(size: usize, has_reports: bool) -> (f64, f64) {
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg_attr(not(feature = "_slow-tests"), ignore = "slow")]
+#[ignore = "slow"]
 async fn checks_cost_each_node_four_small_datagrams_per_second() {
     for size in [3, 13] {
         let (without, with) = (idle_traffic(size, false).await, idle_traffic(size, true).await);

@@ -117,14 +117,14 @@ async fn delay_by_flood(config: Config, attackers: u8, packets: [usize; 2]) -> D
 
 /// The flood exceeds the rate that the relay forwards for one member. The path from the relay has space for that rate.
 #[tokio::test(start_paused = true)]
-#[cfg_attr(not(feature = "_slow-tests"), ignore = "slow")]
+#[ignore = "slow"]
 async fn flood_through_a_relay_does_not_delay_relayed_calls() {
     assert!(delay_by_flood(Config::default(), 1, [0, 20]).await < Duration::from_millis(20));
 }
 
 /// The rates are a 32nd of the defaults, so that the test needs fewer packets.
 #[tokio::test(start_paused = true)]
-#[cfg_attr(not(feature = "_slow-tests"), ignore = "slow")]
+#[ignore = "slow"]
 async fn members_that_use_up_the_rate_of_a_relay_delay_calls_by_less_than_50_ms() {
     let config =
         Config::with(|config| (config.relay.max_rate_per_member, config.relay.max_rate) = (128 << 10, 1 << 20));
@@ -133,7 +133,7 @@ async fn members_that_use_up_the_rate_of_a_relay_delay_calls_by_less_than_50_ms(
 
 /// The relay drops the packets of the two nodes, and sends invented ones in their names. Each relay tries this in turn.
 #[tokio::test(start_paused = true)]
-#[cfg_attr(not(feature = "_slow-tests"), ignore = "slow")]
+#[ignore = "slow"]
 async fn relay_cannot_attract_traffic_with_forged_packets() {
     for forger in 0..2 {
         let Sites { network, relays, a, b, .. } = &Sites::relayed(2, Config::default()).await;
@@ -185,7 +185,7 @@ async fn one_host_cannot_take_all_connections_of_a_relay() {
 
 /// A wrong port would look like a hard NAT.
 #[tokio::test(start_paused = true)]
-#[cfg_attr(not(feature = "_slow-tests"), ignore = "slow")]
+#[ignore = "slow"]
 async fn member_that_is_no_relay_cannot_change_the_candidates() {
     let Sites { relays, a, b, .. } = &Sites::new(4, Nat::easy(), Config::default()).await;
     // `a` closes the connection to the fourth member.
@@ -200,7 +200,7 @@ async fn member_that_is_no_relay_cannot_change_the_candidates() {
 
 /// For two minutes, `a` reports eight ports of a third party as its candidates, twice per second.
 #[tokio::test(start_paused = true)]
-#[cfg_attr(not(feature = "_slow-tests"), ignore = "slow")]
+#[ignore = "slow"]
 async fn spoofed_candidates_cause_few_packets_to_a_third_party() {
     let Sites { network, a, b, relays: _relays, .. } = &Sites::relayed(1, Config::default()).await;
     let victim = network.host([198, 51, 100, 9]).ip();
@@ -221,7 +221,7 @@ async fn spoofed_candidates_cause_few_packets_to_a_third_party() {
 
 /// Both nodes send as fast as they can. Hole punching starts after each has received a thousand messages.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[cfg_attr(not(feature = "_slow-tests"), ignore = "slow")]
+#[ignore = "slow"]
 async fn messages_stay_complete_and_ordered_during_upgrade_over_real_sockets() {
     let cookie = Cookie::generate();
     let config = Config::with(|config| config.relay.hole_punching = false);

@@ -85,7 +85,7 @@ async fn expect_close(
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg_attr(not(feature = "_slow-tests"), ignore = "slow")]
+#[ignore = "slow"]
 async fn garbage_on_message_stream_ends_the_session() {
     let mut world = World::new().await;
     let victim = world.victim.id().serial();
@@ -203,7 +203,7 @@ async fn repeated_message_number_ends_the_session() {
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg_attr(not(feature = "_slow-tests"), ignore = "slow")]
+#[ignore = "slow"]
 async fn garbage_among_calls_ends_the_session() {
     let mut world = World::new().await;
     let bad_flag = frame(0x20, &[0, 0, 1, b'x', 1, b'x', 1, 1, 1, 1, 6]);
@@ -248,7 +248,7 @@ async fn garbage_among_calls_ends_the_session() {
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg_attr(not(feature = "_slow-tests"), ignore = "slow")]
+#[ignore = "slow"]
 async fn unknown_or_incomplete_stream_ends_the_session() {
     let mut world = World::new().await;
     let attacks = vec![
@@ -307,7 +307,7 @@ async fn unknown_or_incomplete_stream_ends_the_session() {
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg_attr(not(feature = "_slow-tests"), ignore = "slow")]
+#[ignore = "slow"]
 async fn garbage_on_control_stream_ends_the_session() {
     let mut world = World::new().await;
     let fake = world.member("x@10.0.0.9:4370");
@@ -397,7 +397,7 @@ async fn flood_of_pings_ends_the_session() {
 
 /// The same for messages to unknown mailboxes and calls of unknown methods whose rejections are not read.
 #[tokio::test(start_paused = true)]
-#[cfg_attr(not(feature = "_slow-tests"), ignore = "slow")]
+#[ignore = "slow"]
 async fn flood_of_unread_rejections_ends_the_session() {
     // The count of sent frames includes those in the window.
     let mut world = World::with(Config::with(|config| config.quic.stream_window = 1_250_000)).await;
@@ -437,7 +437,7 @@ async fn flood_of_unread_rejections_ends_the_session() {
 /// Reports beyond the limit are dropped, so the node must not claim at its shutdown that it has reported all calls. A
 /// rejection cannot be dropped, and ends the session.
 #[tokio::test(start_paused = true)]
-#[cfg_attr(not(feature = "_slow-tests"), ignore = "slow")]
+#[ignore = "slow"]
 async fn unread_reports_of_mailbox_calls_are_bounded() {
     const FLOOD: u64 = 300_000;
     let mut world = World::new().await;
@@ -542,7 +542,7 @@ async fn late_frames_are_ignored() {
 
 /// Single bytes do not count as progress, for any frame.
 #[tokio::test(start_paused = true)]
-#[cfg_attr(not(feature = "_slow-tests"), ignore = "slow")]
+#[ignore = "slow"]
 async fn frame_sent_byte_by_byte_times_out() {
     let mut world = World::new().await;
     let fake = world.member("x@10.0.0.9:4370");
@@ -572,7 +572,7 @@ async fn trickle(mut stream: Sender) {
 
 /// An invalid graceful close ends the attacker's session, and the node does not wait for it forever.
 #[tokio::test(start_paused = true)]
-#[cfg_attr(not(feature = "_slow-tests"), ignore = "slow")]
+#[ignore = "slow"]
 async fn invalid_goaway_ends_the_session() {
     let mut world = World::new().await;
     let fake = world.member("x@10.0.0.9:4370");
@@ -641,7 +641,7 @@ async fn bidirectional_streams_after_the_handshake_are_only_for_items() {
 
 /// The close reason of the peer is reported, even if the node was writing at the time.
 #[tokio::test(start_paused = true)]
-#[cfg_attr(not(feature = "_slow-tests"), ignore = "slow")]
+#[ignore = "slow"]
 async fn close_reason_of_peer_is_reported() {
     let mut world = World::new().await;
     for (id, (code, reason)) in (1_000..).zip([
@@ -682,7 +682,7 @@ async fn close_reason_of_peer_is_reported() {
 
 /// Any number of incomplete large frames uses at most the memory budget of the peer.
 #[tokio::test(start_paused = true)]
-#[cfg_attr(not(feature = "_slow-tests"), ignore = "slow")]
+#[ignore = "slow"]
 async fn incomplete_frames_are_bounded() {
     const MIB: usize = 1 << 20;
     let mut config = Config::with(|config| {
@@ -720,7 +720,7 @@ async fn incomplete_frames_are_bounded() {
 
 /// Large messages of an honest peer wait for each other, and all arrive.
 #[tokio::test(start_paused = true)]
-#[cfg_attr(not(feature = "_slow-tests"), ignore = "slow")]
+#[ignore = "slow"]
 async fn concurrent_large_messages_all_arrive() {
     const MIB: usize = 1 << 20;
     let config = Config::with(|config| {

@@ -641,7 +641,7 @@ mod tests {
 
     /// A hostile peer repeats all frames. It can neither choose private addresses nor cause more attempts.
     #[test]
-    #[cfg_attr(not(feature = "_slow-tests"), ignore = "slow")]
+    #[ignore = "slow"]
     fn peer_cannot_direct_traffic_at_others() {
         let start = Instant::now();
         let mut node = HolePunching::new(name(200), true);

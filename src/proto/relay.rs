@@ -307,7 +307,7 @@ mod tests {
 
     /// A sender that exceeds its rate still gets that rate. Other senders are not affected.
     #[test]
-    #[cfg_attr(not(feature = "_slow-tests"), ignore = "slow")]
+    #[ignore = "slow"]
     fn member_cannot_exceed_its_rate() {
         let start = Instant::now();
         for len in [1400, 40] {

@@ -153,13 +153,13 @@ async fn dropped_stream_is_reset() {
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg_attr(not(feature = "_slow-tests"), ignore = "slow")]
+#[ignore = "slow"]
 async fn stream_survives_a_burst_of_losses_in_a_large_window() {
     send_through_a_burst_of_losses(Duration::ZERO).await;
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg_attr(not(feature = "_slow-tests"), ignore = "slow")]
+#[ignore = "slow"]
 async fn stream_that_is_not_read_survives_a_burst_of_losses() {
     send_through_a_burst_of_losses(Duration::from_secs(10)).await;
 }
@@ -209,7 +209,7 @@ fn buffer_memory(connection: &Connection) -> usize {
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg_attr(not(feature = "_slow-tests"), ignore = "slow")]
+#[ignore = "slow"]
 async fn blocked_writers_share_the_path_and_delay_no_urgent_write() {
     let pair = Pair::new();
     let rtt = Duration::from_millis(40);

@@ -1,18 +1,14 @@
 #!/usr/bin/env bash
 # Checks the working tree against the previous release, whose version and commit are in the file `previous-release`. Needs
-# the history of the repository, and PostgreSQL, which `.ci/entities` installs and starts.
+# the history of the repository, cargo-nextest, and PostgreSQL, which `.ci/postgres` installs and starts.
 #
 #   check.sh                       all checks except for `api`
 #   check.sh programs              its examples and the programs of its manual compile against this library
 #   check.sh api                   cargo-semver-checks finds only the breaks in the file `breaks`
 #   check.sh processes [FILTER]..  processes of both builds work together, and read each other's files
-#   check.sh voters [FILTER]..     the same for the replicated store
 #   check.sh build                 builds only the processes of the release
 #   check.sh run [FILTER]..        `processes` without that build
 #   check.sh save-files            lets a new release write its folder in `files`
-#
-# `PROGRAMS` is the result of `.ci/build`. `RELEASED_PROFILE=dev` builds the release sooner, but its nodes then cannot keep
-# up with the load of `large::`.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 root=$PWD
@@ -69,7 +65,7 @@ programs() {
         echo "$inputs" >"$stamp"
     fi
     # Deprecations are allowed.
-    (cd "$work/programs" && cargo check --workspace --exclude released-distribute)
+    (cd "$work/programs" && cargo check --workspace --exclude released-distribute --all-features)
 }
 
 extract_programs() {
@@ -141,38 +137,22 @@ api() {
 
 # Builds the tool of the release, and today's node program with its library.
 build() {
-    local profile=${RELEASED_PROFILE:-full}
     extract "$work/library"
     extract "$work/processes"
     cp -pR tests/compat "$work/processes"
-    rm -r "$work/processes/compat/replicated"
     use_library "$work/processes" "$work/library" cli compat
-    # With the profile `full`, these programs would replace the current ones.
-    local target=$CARGO_TARGET_DIR
-    [ "$profile" = dev ] || target+=/compat/build
-    # A release never changes, so it gains nothing from the incremental builds of `.ci/changed`.
-    (cd "$work/processes" && CARGO_INCREMENTAL=0 cargo build --profile "$profile" --target-dir "$target" --workspace \
+    # In the shared directory, these programs would replace the current ones.
+    local target=$CARGO_TARGET_DIR/compat/build
+    (cd "$work/processes" && cargo build --profile full --target-dir "$target" --workspace \
         --features distribute-compat/replicated --bin distribute --bin compat-node)
     rm -rf "$work/bin"
     mkdir "$work/bin"
-    cp "$target/${profile/dev/debug}"/{distribute,compat-node} "$work/bin"
+    cp "$target"/full/{distribute,compat-node} "$work/bin"
 }
 
 run() {
-    local name
-    PROGRAMS=${PROGRAMS:-$(.ci/build)}
-    export PROGRAMS RUST_TEST_THREADS=${RUST_TEST_THREADS:-4}
-    .ci/entities "$PROGRAMS/tests/compat" --ignored --skip large:: "$@"
-    # Each of these has 40 busy processes. Beside them, the nodes of other tests would miss their deadlines.
-    for name in $("$PROGRAMS/tests/compat" --ignored --list "$@" | sed -n 's/^\(large::.*\): test$/\1/p'); do
-        "$PROGRAMS/tests/compat" --ignored --exact "$name"
-    done
-}
-
-# The tests of the replicated store, which has a build of its own.
-run_voters() {
-    PROGRAMS=${PROGRAMS:-$(.ci/build)}
-    PROGRAMS=$PROGRAMS cargo replicated --test voters -- --ignored "$@"
+    cargo programs --locked --bin distribute --bin compat-node
+    PROGRAMS=$CARGO_TARGET_DIR/full .ci/postgres run cargo optimized --locked --test compat --test voters --run-ignored only -- "$@"
 }
 
 save_files() {
@@ -180,17 +160,15 @@ save_files() {
     [ ! -e "$files" ] || return 0
     build
     rm -rf "$work/files"
-    COMPAT_SAVE_FILES=$work/files run new_files_of_the_release
-    COMPAT_SAVE_FILES=$work/files run_voters new_files_of_the_release
+    COMPAT_SAVE_FILES=$work/files NEXTEST_TEST_THREADS=1 run new_files_of_the_release
     rm -f "$work"/files/{,replicated/,replicated/*/}{cookie,*.lock,*.log,*-reserve,*-shm}
     mv "$work/files" "$files"
 }
 
 case ${1-} in
-    "") programs; build; run; run_voters ;;
+    "") programs; build; run ;;
     programs | api | build | run) "$@" ;;
     processes) build; run "${@:2}" ;;
-    voters) build; run_voters "${@:2}" ;;
     save-files) save_files ;;
-    *) echo "usage: $0 [programs | api | processes [FILTER].. | voters [FILTER].. | build | run [FILTER].. | save-files]" >&2; exit 2 ;;
+    *) echo "usage: $0 [programs | api | processes [FILTER].. | build | run [FILTER].. | save-files]" >&2; exit 2 ;;
 esac

@@ -329,7 +329,8 @@ async fn goodput(client: &WorkerClient, mean: Duration, is_random: bool, timeout
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
+#[ignore = "slow"]
 async fn actor_does_useful_work_at_twice_its_capacity() {
     let (_world, a, b) = two_nodes(3212).await;
     let cases = [

@@ -309,7 +309,8 @@ async fn rolling_restart(seed: u64, restarted: Restarted, conditions: Conditions
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
+#[ignore = "slow"]
 async fn rolling_restart_of_nodes_with_actors_fails_no_call() {
     let lan = || Conditions::default().latency(millis(1));
     rolling_restart(3231, Restarted::Node, lan(), millis(3)).await;
@@ -318,7 +319,7 @@ async fn rolling_restart_of_nodes_with_actors_fails_no_call() {
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn rolling_restart_of_actors_fails_no_call() {
     let conditions = || Conditions::default().latency(millis(5)).jitter(millis(4)).loss(0.01);
     rolling_restart(3234, Restarted::StoppedActor, conditions(), millis(3)).await;

@@ -478,7 +478,7 @@ async fn messages_wait_in_mailbox_during_restart_backoff() {
 
 /// An actor that exceeds the maximum number of restarts within the window ends and reports the reason.
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn actor_ends_after_too_many_restarts() {
     let (_world, a, b) = two_nodes(1212).await;
     let policy = Restart::on_panic().limit(2, secs(60)).backoff(secs(1), secs(1));

@@ -281,7 +281,7 @@ async fn handler_is_dropped_when_its_call_ends() {
 
 /// A call to a missing method fails at once, however often it is repeated, and the connection stays open.
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn call_to_missing_method_fails_at_once() {
     let world = World::new(106);
     let (a, b) = world.pair().await;
@@ -306,7 +306,7 @@ async fn call_to_missing_method_fails_at_once() {
 /// Calls of all kinds succeed with 5 % packet loss, jitter, reordering and duplicates while the caller's address
 /// changes. Each has one response, and streamed responses are in order.
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn calls_succeed_despite_loss_and_address_changes() {
     let world = World::new(107);
     let (a, b) = world.pair_with_nat().await;
@@ -366,7 +366,7 @@ async fn calls_succeed_despite_loss_and_address_changes() {
 
 /// Connections that are closed when idle, or dialled from both sides at once, do not disturb pending calls of any kind.
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn pending_calls_survive_connection_changes() {
     const LATER: Method<u64, u64> = Method::new("later");
     let world = World::new(108);
@@ -413,7 +413,7 @@ async fn pending_calls_survive_connection_changes() {
 /// A reply that is sent as a message cannot overtake earlier messages. State and reply, large and small, arrive in the
 /// order of sending under packet loss.
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn reply_message_does_not_overtake_earlier_messages() {
     #[derive(Debug, Serialize, Deserialize)]
     enum Update {
@@ -447,7 +447,7 @@ async fn reply_message_does_not_overtake_earlier_messages() {
 
 /// A large request does not delay small calls, and neither does a large response.
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn large_calls_do_not_delay_small_ones() {
     const SINK: Method<Bytes, Bytes> = Method::new("sink");
     let world = World::new(110);
@@ -493,7 +493,7 @@ impl Message for Request {
 
 /// Ten thousand pending calls do not delay another call. Calls beyond the limit are rejected, not queued.
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn pending_calls_do_not_delay_other_calls() {
     const CALLS: usize = 10_000;
     let world = World::new(113);

@@ -164,6 +164,7 @@ async fn check(kind: Kind, outcome: Outcome, is_group: bool) {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn each_call_has_the_same_error_and_counts_once() {
     use Kind::*;
     use Outcome::*;

@@ -333,7 +333,7 @@ async fn concurrent_calls_complete_in_any_order() {
 /// Streamed responses arrive completely and in order, with large ones among small ones, and for many concurrent
 /// callers.
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn streamed_responses_arrive_completely_and_in_order() {
     const SIZES: Method<u64, Bytes> = Method::new("sizes");
     let (a, b) = pair().await;
@@ -612,7 +612,7 @@ async fn mailbox_call_fails_at_once_if_mailbox_closes() {
 /// Large requests and responses work beside small ones. A large call that is dropped while it is being sent is
 /// cancelled.
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn large_calls_succeed_and_can_be_cancelled() {
     const ECHO: Method<Bytes, Bytes> = Method::new("echo");
     let (a, b) = pair().await;

@@ -53,6 +53,7 @@ async fn cluster_stays_consistent_while_growing_and_shrinking() {
 /// Random requests and faults among three to seven nodes. At each check, the results that were reported to the callers
 /// match the state of every node, and each mailbox has received the messages that were reported as delivered.
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn reported_results_match_cluster_state_under_faults() {
     const MAX_NODES: usize = 7;
     for seed in seeds(1..2) {
@@ -92,6 +93,7 @@ async fn nodes_agree_after_repeated_partitions() {
 /// Nine nodes are split into two sides and a single node, all of which continue. While they reconnect, one node shuts
 /// down, one is killed, two start and one restarts. In the end, all nodes agree on the members and the names.
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn nodes_agree_after_partition_crashes_and_restarts() {
     let mut run = Run::new(146);
     for host in 1..=9 {

@@ -1,6 +1,6 @@
 //! Two members whose direct path fails, and that both reach a third one.
 
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 mod variations;
 
 use std::assert_matches;
@@ -106,7 +106,7 @@ async fn cut_pair_is_relayed_and_reported_until_it_heals() {
 
 /// Three of eleven members are in one site, and the others overseas.
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn cut_pair_of_one_site_uses_the_relay_of_that_site() {
     for seed in seeds(3..4) {
         let world = world(seed);
@@ -145,7 +145,7 @@ async fn cut_fails_calls_without_the_switch() {
 
 /// The hosts 1 to 3 are in one site, and the others overseas.
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn cut_pair_returns_to_its_near_relay_after_each_restart() {
     for seed in seeds(1..3) {
         let world = world(seed);

@@ -127,7 +127,7 @@ async fn hook_keeps_its_node_only_if_it_captures_a_handle() {
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn hook_that_hangs_takes_no_time_from_running_calls() {
     const WORK: Method<u64, ()> = Method::new("work");
     // Timeout of the shutdown, end of the hook, and the time that handlers have after it, in milliseconds.

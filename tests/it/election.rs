@@ -118,7 +118,7 @@ async fn wait_for_loss(leadership: &Leadership) -> StepDownReason {
 /// The leader shuts down, is killed, and shuts down again. Each time, all remaining nodes agree on one new leader with
 /// a greater fencing token. New nodes and the loss of other nodes do not change the leader.
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn leader_changes_only_when_it_leaves_or_dies() {
     let cluster = Cluster::new(1);
     let seven = [1, 2, 3, 4, 5, 6, 7];
@@ -173,7 +173,7 @@ async fn leader_changes_only_when_it_leaves_or_dies() {
 /// A leader that is cut off with a minority steps down before the majority elects another one, and is not elected again
 /// by the minority.
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn leader_in_minority_steps_down_before_next_is_elected() {
     for seed in 0..3 {
         let cluster = Cluster::new(seed);
@@ -252,7 +252,7 @@ fn start_singletons(elections: &[Election], log: &Arc<Log>) {
 /// Three of six nodes die at the same time, among them the leader. One new singleton starts within the failover time,
 /// and there are never two.
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn one_singleton_runs_after_half_of_the_nodes_die() {
     let cluster = Cluster::new(7);
     let nodes = cluster.nodes(&[1, 2, 3, 4, 5, 6]).await;
@@ -298,7 +298,7 @@ async fn one_singleton_runs_after_half_of_the_nodes_die() {
 /// Leadership changes by resignation, transfer and shutdown in turn. The next singleton starts when the previous one
 /// has ended. Messages to its name arrive in order or are counted as lost.
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn singletons_do_not_overlap_when_leader_steps_down() {
     let cluster = Cluster::new(3);
     let nodes = cluster.nodes(&[1, 2, 3, 4]).await;
@@ -410,7 +410,7 @@ async fn election_continues_after_a_voter_is_replaced() {
 
 /// A voter without a disk recovers its state from the other voters after a restart, and then its vote counts.
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn voter_without_disk_votes_again_after_restart() {
     let cluster = Cluster::new(9);
     let mut nodes = cluster.nodes(&[1, 2, 3]).await;
@@ -449,7 +449,7 @@ async fn voter_without_disk_votes_again_after_restart() {
 
 /// Fencing tokens increase across restarts of single nodes and of all nodes at once.
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn fencing_tokens_never_decrease_across_restarts() {
     let cluster = Cluster::new(11);
     let three = voters(1, &[1, 2, 3]);
@@ -485,7 +485,7 @@ async fn fencing_tokens_never_decrease_across_restarts() {
 /// A node whose disk is missing does not vote and reports write failures. It votes again when the disk is back.
 #[tokio::test(start_paused = true)]
 #[cfg_attr(windows, ignore = "Windows cannot rename a directory that contains an open file")]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn node_with_missing_disk_does_not_vote() {
     let cluster = Cluster::new(13);
     let nodes = cluster.nodes(&[1, 2, 3]).await;
@@ -630,7 +630,7 @@ async fn campaign_waits_for_previous_leadership_of_same_node() {
 
 /// Heartbeats are not delayed by large messages or by thousands of name registrations.
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn heartbeats_are_not_delayed_by_bulk_traffic() {
     let cluster = Cluster::new(19);
     let nodes = cluster.nodes(&[1, 2, 3]).await;

@@ -1,9 +1,9 @@
 //! Calls to a group of replicas, of which one dies, hangs or is broken.
 
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 mod healthy;
 mod keys;
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 mod undecodable;
 
 use std::future::pending;
@@ -130,14 +130,15 @@ async fn silent_replica(callers: u8, every: Duration, work: Duration, method: Me
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn silent_replica_fails_one_or_two_calls_of_each_caller() {
     assert!((1..=2).contains(&silent_replica(1, millis(2), Duration::ZERO, WORK).await.failed()));
     assert!((1..=10).contains(&silent_replica(10, millis(200), Duration::ZERO, WORK).await.failed()));
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
+#[ignore = "slow"]
 async fn silent_replica_fails_no_idempotent_call() {
     for (callers, every, work) in [(1, 2, 0), (1, 2, 40), (10, 200, 0)] {
         let calls = silent_replica(callers, millis(every), millis(work), WORK.idempotent()).await;
@@ -190,7 +191,7 @@ async fn idempotent_call_leaves_a_replica_that_stops_during_the_handler() {
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn replica_that_cannot_send_to_the_caller_is_avoided() {
     let cluster = Cluster::start(3, 1).await;
     cluster.serve(0, Duration::ZERO);
@@ -202,7 +203,7 @@ async fn replica_that_cannot_send_to_the_caller_is_avoided() {
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn replica_that_fails_at_once_does_not_attract_calls() {
     for (replicas, panics) in [(2, true), (3, true), (5, true), (2, false), (3, false), (5, false)] {
         let cluster = Cluster::start(replicas, 1).await;
@@ -218,7 +219,7 @@ async fn replica_that_fails_at_once_does_not_attract_calls() {
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn replica_that_hangs_is_avoided_if_the_caller_has_its_own_timeout() {
     let cluster = Cluster::start(3, 1).await;
     cluster.serve(1, millis(20));
@@ -235,7 +236,7 @@ async fn replica_that_hangs_is_avoided_if_the_caller_has_its_own_timeout() {
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn replica_is_used_again_soon_after_a_stall() {
     let cluster = Cluster::start(3, 1).await;
     cluster.serve(0, Duration::ZERO);
@@ -251,7 +252,7 @@ async fn replica_is_used_again_soon_after_a_stall() {
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn replica_with_another_type_is_avoided_for_that_method_only() {
     const OTHER: Method<(), Result<usize, ()>> = Method::new("other");
     let cluster = Cluster::start(3, 1).await;
@@ -293,7 +294,7 @@ async fn open_streams_count_as_load() {
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn only_idempotent_calls_run_twice_and_their_error_keeps_the_unknown_effect() {
     let cluster = Cluster::start(6, 1).await;
     let runs = Arc::new(AtomicUsize::new(0));
@@ -321,7 +322,7 @@ async fn only_idempotent_calls_run_twice_and_their_error_keeps_the_unknown_effec
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn retries_do_not_multiply_an_overload() {
     let cluster = Cluster::start(10, 1).await;
     let caller = &cluster.callers[0];
@@ -356,7 +357,7 @@ async fn retries_of_a_burst_succeed_while_the_server_makes_progress() {
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn slow_handlers_cause_few_retries() {
     let cluster = Cluster::start(3, 1).await;
     cluster.serve(0, secs(4));
@@ -406,7 +407,7 @@ async fn idempotent_methods_of_a_service_leave_a_silent_replica() {
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn quiet_idempotent_stream_moves_to_a_replica_that_has_joined_since() {
     const FOLLOW: Method<(), ()> = Method::new("follow").idempotent();
     let cluster = Cluster::start(1, 2).await;

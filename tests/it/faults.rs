@@ -17,7 +17,7 @@ const ECHO: Method<u64, u64> = Method::new("echo");
 /// 100,000 messages arrive exactly once and in order, through 5 % packet loss with jitter, reordering and duplicates.
 /// `LONG_TESTS=1` sends a million.
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn messages_arrive_once_and_in_order_under_packet_loss() {
     let messages = if is_long() { 1_000_000 } else { 200_000 };
     let world = World::new(1);
@@ -44,7 +44,7 @@ async fn messages_arrive_once_and_in_order_under_packet_loss() {
 /// The address of the dialling node changes every two seconds. No message is lost or duplicated, and the session stays
 /// open.
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn address_change_loses_no_message() {
     const MESSAGES: u64 = 150_000;
     let world = World::new(2);
@@ -181,7 +181,7 @@ async fn nodes_reconnect_after_one_way_partition() {
 /// If both nodes dial at the same time, with queued messages on both sides, there is one session and no message is
 /// lost.
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn simultaneous_dials_make_one_session() {
     let rounds = if is_long() { 1000 } else { 100 };
     let world = World::new(7);
@@ -256,7 +256,7 @@ async fn restarted_node_supersedes_its_old_generation() {
 /// An idle connection is closed gracefully. The session and its addresses remain valid, and a message that is sent
 /// during the close arrives.
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn idle_close_loses_no_message() {
     let mut crossed = 0;
     let mut rng = fastrand::Rng::with_seed(9);
@@ -339,7 +339,7 @@ async fn handler_is_dropped_when_its_call_ends() {
 
 /// Large and small messages to one mailbox stay in order while packets are lost and another mailbox is full.
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn large_and_small_messages_stay_in_order_under_loss() {
     let world = World::new(12);
     let (a, b) = world.pair().await;

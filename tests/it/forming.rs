@@ -37,7 +37,7 @@ async fn node_joins_seed_without_its_name() {
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn new_cluster_waits_for_all_seeds_without_names() {
     for seeds in [["10.0.0.1", "10.0.0.2", "10.0.0.3"], ["h1", "h2", "h3"], ["h1", "n@10.0.0.2", "10.0.0.3"]] {
         let world = World::new(1);
@@ -75,7 +75,7 @@ async fn own_address_as_only_seed_founds_cluster_unless_node_discovers() {
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn balancer_that_leads_to_the_node_itself_is_tried_again() {
     for has_cluster in [true, false] {
         let world = World::new(1);

@@ -450,7 +450,7 @@ async fn join_takes_effect_at_once_with_ten_thousand_groups() {
 
 /// Outbound-only nodes do not probe each other, so only their scope connects them.
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn clients_find_each_other_in_a_scope_of_their_own() {
     const GROUP: Group<u64> = Group::new("clients");
     for had_arbiter in [false, true] {

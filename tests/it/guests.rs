@@ -2,7 +2,7 @@
 
 mod admission;
 mod calls;
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 mod choice;
 mod files;
 mod lists;

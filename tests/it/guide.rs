@@ -3,8 +3,6 @@
 //!
 //! Only a path counts as a mention, such as `distribute::registry` or `Node::name`, because many of the names are also
 //! common words.
-//!
-//! `.ci/run structure` compiles this file alone, so it uses only `std`.
 
 use std::collections::BTreeSet;
 use std::fs;

@@ -61,7 +61,7 @@ async fn outbound_only_node_uses_the_address_in_its_name_while_the_host_has_it()
 }
 
 #[tokio::test]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn outbound_only_node_leaves_an_interface_that_is_down_or_unplugged() {
     if !enter("host_networks::outbound_only_node_leaves_an_interface_that_is_down_or_unplugged") {
         return;
@@ -157,7 +157,7 @@ async fn response_from_another_address_is_in_the_error_the_log_and_the_health() 
 }
 
 #[tokio::test]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn members_behind_such_proxies_communicate_through_a_third_one() {
     let cookie = Cookie::generate();
     let builder = |name: &str| Node::builder(name).cookie(cookie.clone()).config(Config::wan());

@@ -49,13 +49,13 @@ async fn assert_sessions_survive(loss: f64) {
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn session_survives_at_10_percent_loss() {
     assert_sessions_survive(0.1).await;
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn session_survives_at_20_percent_loss() {
     assert_sessions_survive(0.2).await;
 }

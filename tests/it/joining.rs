@@ -1,7 +1,7 @@
 //! Reports about the seeds of a joining node.
 
 mod full;
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 mod slow;
 
 use std::assert_matches;
@@ -111,7 +111,8 @@ async fn join_report_contains_discovered_addresses() {
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
+#[ignore = "slow"]
 async fn waiting_for_members_is_logged_less_and_less_often() {
     let world = World::new(9);
     let (log, _guard) = Log::capture(Level::WARN);

@@ -106,6 +106,7 @@ impl Cluster {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn cost_of_a_node_does_not_grow_with_the_cluster() {
     let mut cluster = Cluster::start(1, false).await;
     // Steady changes of members and names keep no other connections open than those to the neighbours.
@@ -133,6 +134,7 @@ async fn cost_of_a_node_does_not_grow_with_the_cluster() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn steady_changes_in_a_scope_keep_few_connections_open() {
     let world = World::with_fallback(4);
     world.network.set_conditions(Conditions::default().latency(millis(1)));
@@ -160,6 +162,7 @@ async fn steady_changes_in_a_scope_keep_few_connections_open() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn killed_members_are_dead_everywhere_within_a_second() {
     for seed in seeds(2..3) {
         let mut cluster = Cluster::start(seed, false).await;
@@ -172,6 +175,7 @@ async fn killed_members_are_dead_everywhere_within_a_second() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn members_behind_nats_receive_all_changes_and_are_probed() {
     let mut cluster = Cluster::start(3, true).await;
     sleep(secs(30)).await;
@@ -187,7 +191,7 @@ async fn members_behind_nats_receive_all_changes_and_are_probed() {
 }
 
 #[tokio::test(start_paused = true)]
-#[ignore = "takes long; `.ci/long` runs it"]
+#[ignore = "slow"]
 async fn nodes_find_each_other_in_a_scope_without_arbiters() {
     for seed in seeds(5..6) {
         let world = World::with_fallback(seed);
@@ -275,7 +279,7 @@ async fn shut_down_together(seed: u64, staying: usize, period: Duration, has_nat
 }
 
 #[tokio::test(start_paused = true)]
-#[ignore = "takes long; `.ci/long` runs it"]
+#[ignore = "slow"]
 async fn members_that_shut_down_together_are_not_declared_dead() {
     let cases = [(6, 0, false), (6, 100, false), (8, 0, true), (14, 0, false), (6, 2000, false), (8, 100, true)];
     for seed in seeds(0..6) {

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 
 /// Five connected nodes without load send fewer than ten packets per second each.
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn idle_nodes_send_few_packets() {
     let world = World::new(1);
     let mut nodes = Vec::new();
@@ -35,7 +35,7 @@ async fn idle_nodes_send_few_packets() {
 
 /// A ping returns the round-trip time or a typed error. It never ends a session.
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn ping_measures_latency_and_never_ends_session() {
     let world = World::new(2);
     let (a, b) = world.pair().await;
@@ -95,7 +95,7 @@ async fn repeated_connect_has_no_effect() {
 /// After each of ten restarts, with pauses of up to 15 seconds, the peers of a node have a session with its newest
 /// generation only.
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn peers_keep_only_newest_generation_after_restart() {
     let world = World::new(5);
     let (a, c) = (world.node("a", 1).await, world.node("c", 3).await);
@@ -122,7 +122,7 @@ async fn peers_keep_only_newest_generation_after_restart() {
 /// The session is disconnected twenty times while messages are sent. Every subscriber receives alternating up and down
 /// events.
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn session_up_and_down_events_alternate() {
     let world = World::new(6);
     let (a, b) = world.pair().await;
@@ -270,7 +270,7 @@ async fn dropping_last_handle_stops_node() {
 
 /// An outbound-only node keeps its connections open and is reachable only through them.
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn outbound_only_node_keeps_connections_open() {
     let world = World::new(12);
     let a = world.node("a", 1).await;
@@ -322,7 +322,7 @@ async fn advertised_address_is_dialled() {
 
 /// One of five nodes leaves. The others are notified of the leave and keep their sessions.
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn leave_is_reported_and_other_sessions_continue() {
     let world = World::new(16);
     let mut nodes = Vec::new();

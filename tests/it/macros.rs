@@ -1,4 +1,4 @@
-//! Unusual input that the macros accept. `macros/ui` has the input that they reject.
+//! Unusual input that the macros accept. `macros/tests` has the input that they reject.
 #![deny(deprecated)]
 
 use std::collections::BTreeSet;

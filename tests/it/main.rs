@@ -1,9 +1,9 @@
 //! Tests of complete nodes: over an in-memory network for faults, and over real sockets for normal operation.
 //!
-//! A test that takes more than half a CPU second without optimization needs the feature `slow`, which `cargo full`
-//! enables. Each feature of the library keeps a test without it.
+//! A test that takes more than half a CPU second without optimization stays out of the build of `cargo test`: it needs
+//! the feature `full`. Each feature of the library keeps a test without it.
 
-#![cfg_attr(not(feature = "slow"), allow(dead_code, unused_imports, reason = "the slow tests use them"))]
+#![cfg_attr(not(feature = "full"), allow(dead_code, unused_imports, reason = "the other tests use them"))]
 
 extern crate strict_tokio as tokio;
 
@@ -11,15 +11,15 @@ mod actor_calls;
 mod actor_shutdown;
 mod actor_timers;
 mod actors;
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 mod admission;
 mod busy;
 mod call_faults;
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 mod call_outcomes;
 mod calls;
 mod cancels;
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 mod churn;
 mod cut_pairs;
 mod drain_hooks;
@@ -32,13 +32,13 @@ mod forming;
 mod groups;
 mod guests;
 mod guide;
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 mod handovers;
 mod host_networks;
 mod idle_close;
 mod inspect;
 mod joining;
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 mod large;
 mod lifecycle;
 mod loopback;
@@ -55,17 +55,17 @@ mod nat;
 mod observe;
 mod outages;
 mod partial_results;
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 mod partitions;
 mod path_queues;
 mod paths;
-#[cfg(all(feature = "slow", unix))]
+#[cfg(all(feature = "full", unix))]
 mod pauses;
 mod reachability;
 mod registry;
 mod repeat;
 mod retries;
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 mod rolling;
 mod runtime;
 mod send_all;
@@ -86,7 +86,7 @@ mod task_panics;
 mod tidy;
 mod trust;
 mod tunnel;
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 mod vanishing;
 mod yields;
 mod zones;

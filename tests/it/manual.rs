@@ -1,6 +1,4 @@
 //! Checks the size of the manual, and the links of all Markdown files.
-//!
-//! `.ci/run structure` compiles this file alone, so it uses only `std`.
 
 use std::fs;
 use std::path::{Path, PathBuf};

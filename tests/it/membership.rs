@@ -83,7 +83,7 @@ fn suspicions(nodes: &[Node]) -> u64 {
 /// Nodes that join through one seed all see each other and agree on the nominal leader. Quiet minutes cause no
 /// suspicions.
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn nodes_joined_through_one_seed_see_each_other() {
     let world = World::new(301);
     let started = Instant::now();
@@ -148,7 +148,7 @@ async fn unresponsive_node_is_declared_dead_by_all() {
 /// A partition shorter than the shortest suspicion kills no member. In a longer one, each side continues alone. After
 /// the heal all nodes see each other again, with the same generations and without manual steps.
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn members_return_after_partition_heals() {
     let world = World::new(304);
     let nodes = cluster(&world, 5).await;
@@ -199,7 +199,7 @@ fn died(node: &Node) -> HealthIssue {
 
 /// If two nodes cannot reach each other but other nodes reach both, neither is declared dead.
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn member_reachable_through_others_stays_alive() {
     let world = World::new(306);
     let nodes = cluster(&world, 4).await;
@@ -213,7 +213,7 @@ async fn member_reachable_through_others_stays_alive() {
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn packet_loss_causes_no_deaths() {
     let world = World::new(307);
     let nodes = cluster(&world, 5).await;
@@ -256,7 +256,7 @@ async fn leave_is_visible_at_once() {
 /// A node that restarts before its failure is detected supersedes its old generation at once on all nodes, even if its
 /// clock went back.
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn restarted_node_supersedes_old_generation() {
     for step in [1, -3_600_000_000_i64] {
         let world = World::new(309);
@@ -431,7 +431,7 @@ async fn publish_beyond_limit_is_rejected() {
 /// A node of another cluster that takes over a member's address is not accepted as a member, even with the same
 /// cookie.
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn node_of_other_cluster_at_member_address_is_rejected() {
     let world = World::new(313);
     let nodes = cluster(&world, 2).await;
@@ -453,7 +453,7 @@ async fn node_of_other_cluster_at_member_address_is_rejected() {
 /// An outbound-only node is a normal member. It keeps connections open, and is declared dead when none of them
 /// responds.
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn outbound_only_node_is_a_member() {
     let world = World::new(314);
     let mut nodes = cluster(&world, 4).await;

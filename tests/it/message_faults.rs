@@ -52,7 +52,7 @@ fn inbox(owner: &Node, from: &Node) -> (Mailbox<Bytes>, Address<Bytes>) {
 /// small call takes little longer than the queue delay. `LONG_TESTS=1` transfers half a gigabyte. The default is
 /// smaller, but fills the queue to the same level within two seconds.
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn calls_stay_fast_during_bulk_transfer() {
     let messages = if is_long() { 512 } else { 64 };
     let world = World::new(201);
@@ -104,7 +104,8 @@ async fn calls_stay_fast_during_bulk_transfer() {
 
 /// Messages of 1 B and 8 MiB in turn, to one mailbox, arrive in the order of sending despite packet loss.
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
+#[ignore = "slow"]
 async fn small_and_large_messages_keep_order_under_packet_loss() {
     let world = World::new(202);
     let (a, b) = world.pair().await;
@@ -122,7 +123,7 @@ async fn small_and_large_messages_keep_order_under_packet_loss() {
 /// The sender's address changes every second during a transfer of large messages. No message is lost, changed or
 /// repeated.
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn address_changes_during_transfer_lose_no_message() {
     let world = World::new(203);
     let (a, b) = world.pair_with_nat().await;
@@ -186,7 +187,7 @@ async fn sends_during_the_handshake_arrive_in_order() {
 /// Two mailboxes are full, one with small and one with large messages. Other mailboxes of the session still get the
 /// full bandwidth, and the latency of calls does not change.
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn full_mailboxes_do_not_slow_down_others() {
     let world = World::new(205);
     let (a, b) = world.pair().await;
@@ -394,7 +395,7 @@ async fn send_beyond_mailbox_limit_fails_until_one_closes() {
 /// While a send waits for credit, the connection is checked with pings. If the peer vanishes after a long time, the
 /// send fails.
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn send_that_waited_long_fails_when_the_session_ends() {
     let world = World::new(131);
     let (a, b) = world.pair().await;

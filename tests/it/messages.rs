@@ -55,7 +55,7 @@ async fn messages_below_and_above_stream_limit_arrive_once() {
 
 /// One message of 16,384 chunks of 65 random bytes comes back equal.
 #[tokio::test]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn message_with_many_chunks_is_echoed_unchanged() {
     type Chunks = Vec<Vec<u8>>;
     let (a, b) = pair().await;
@@ -70,7 +70,7 @@ async fn message_with_many_chunks_is_echoed_unchanged() {
 
 /// Messages of 1 B and 8 MiB in turn, to one mailbox, arrive in the order of sending.
 #[tokio::test]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn small_and_large_messages_keep_order() {
     let (a, b) = pair().await;
     let mut inbox = b.mailbox::<Bytes>();
@@ -587,7 +587,7 @@ async fn decoded_address_is_bound_to_decoding_node() {
 
 /// A hundred thousand undecodable messages do not starve senders of valid ones, to the same mailbox or to another.
 #[tokio::test]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn flood_of_undecodable_messages_does_not_starve_others() {
     const FLOOD: u64 = 100_000;
     let cookie = Cookie::generate();

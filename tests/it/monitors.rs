@@ -61,7 +61,7 @@ fn with_node(mailbox_id: &MailboxId, node: &NodeId) -> MailboxId {
 /// A monitor of a remote mailbox or node fires when the target ends, with the reason. It does not fire earlier, even
 /// if an idle connection is closed.
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn down_notification_contains_the_reason() {
     strict_tokio::expect_panics("deliberate panic");
     let world = World::new(501);
@@ -355,7 +355,7 @@ async fn down_notification_follows_messages_of_full_flow() {
 /// monitor is cancelled. After the thaw the reason is the true one, not a lost session, and the cancelled monitor does
 /// not fire.
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn full_connection_does_not_change_down_reason() {
     let world = World::new(513);
     let (a, b) = world.pair().await;
@@ -386,7 +386,7 @@ async fn full_connection_does_not_change_down_reason() {
 /// Ten thousand monitors of one mailbox on one node all fire within 3 s and cost less than 100 kB of traffic, both
 /// when the mailbox closes and when its node leaves.
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn ten_thousand_monitors_fire_with_little_traffic() {
     let world = World::new(514);
     let (a, b) = world.pair_without_probes().await;
@@ -417,7 +417,7 @@ async fn ten_thousand_monitors_fire_with_little_traffic() {
 /// The members declare a node dead that still runs behind a partition. Existing monitors fire, new ones fire at once,
 /// and cancelled ones never do.
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn monitors_of_member_declared_dead_fire() {
     let world = World::new(515);
     let nodes = world.cluster(4).await;

@@ -108,7 +108,8 @@ async fn connects(a: &Node, b: &Node, directly: bool) {
 
 /// A public member can call a node behind a NAT at any time, because their connection is kept open.
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
+#[ignore = "slow"]
 async fn relay_and_node_behind_nat_call_each_other() {
     for nat in [Nat::easy(), Nat::hard()] {
         let world = World::new(501);
@@ -126,7 +127,7 @@ async fn relay_and_node_behind_nat_call_each_other() {
 
 /// After the NAT has lost its mappings, calls wait until the caller receives a packet from the new address.
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn session_survives_change_of_nat_ports() {
     for nat in [Nat::easy(), Nat::hard()] {
         let world = World::new(502);
@@ -149,7 +150,7 @@ async fn session_survives_change_of_nat_ports() {
 
 /// The outbound-only node dials the peer on request of a relay.
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn node_behind_hard_nat_is_called_back_by_dialable_peer() {
     let world = World::new(503);
     let _relays = relays(&world).await;
@@ -216,7 +217,7 @@ async fn nodes_behind_ipv6_firewalls_connect_directly() {
 
 /// Messages that are sent from the first connection on, while it moves from the relay to the direct path.
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn messages_stay_complete_and_ordered_during_upgrade() {
     for seed in seeds(510..512) {
         let world = World::new(seed);
@@ -279,7 +280,7 @@ async fn longest_pause(from: &Node, to: &Node, time: Duration) -> Duration {
 /// The standby relay takes over, although it has carried nothing for longer than the idle timeout. Then another member
 /// becomes the standby.
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn relayed_session_survives_deaths_of_all_relays_but_one() {
     let world = World::new(508);
     let relays = public(&world, 4, &Config::default()).await;
@@ -307,7 +308,7 @@ async fn sites_without_probes(world: &World, nat: Nat) -> (Vec<Node>, [Node; 2])
 
 /// After hole punching, `b` is the dialling side, because it has the greater name.
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn session_survives_new_address_of_dialling_side() {
     for (nat, is_caller) in [(Nat::easy(), true), (Nat::easy(), false), (Nat::hard(), true), (Nat::hard(), false)] {
         let world = World::new(509);
@@ -323,7 +324,7 @@ async fn session_survives_new_address_of_dialling_side() {
 
 /// QUIC follows only the dialling side to a new address, so the connection is replaced.
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn session_survives_new_address_of_accepting_side() {
     let world = World::new(509);
     let (_relays, [a, b]) = sites_without_probes(&world, Nat::easy()).await;
@@ -335,7 +336,7 @@ async fn session_survives_new_address_of_accepting_side() {
 
 /// The candidates must contain the new address, although no keep-alive has reported it.
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn nodes_connect_directly_after_change_of_nat_ports() {
     let world = World::new(513);
     let (_relays, [a, b]) = sites_without_probes(&world, Nat::easy()).await;
@@ -345,7 +346,7 @@ async fn nodes_connect_directly_after_change_of_nat_ports() {
 
 /// The caller first dials the private address in the name. This is its own address, or no node has it.
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn call_reaches_member_behind_nat_that_is_not_known_yet() {
     for host in [2, 3] {
         let world = World::new(514);
@@ -364,7 +365,7 @@ fn split_by_connection<'a>(members: &'a [Node], node: &Node) -> (Vec<&'a Node>, 
 
 /// Two sites use the same name. The member cannot dial the first node to check whether it still runs.
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn second_node_with_name_of_member_behind_nat_is_rejected() {
     let world = World::new(515);
     let members = public(&world, 5, &config_without_probes()).await;
@@ -381,7 +382,7 @@ async fn second_node_with_name_of_member_behind_nat_is_rejected() {
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn member_behind_nat_that_dies_with_its_relays_is_declared_dead() {
     let world = World::new(516);
     let members = public(&world, 5, &Config::default()).await;
@@ -435,7 +436,8 @@ fn idle_load(members: u8, behind_nats: u8) -> [u64; 3] {
 
 /// A quarter of the members is behind NATs. The benchmark `nat` measures this with 200 members.
 #[test]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
+#[ignore = "slow"]
 fn nats_increase_idle_load_by_at_most_a_fifth() {
     let members = 12;
     let (public, mixed) = (idle_load(members, 0), idle_load(members, members / 4));

@@ -453,7 +453,7 @@ async fn panic_with_text(_: &mut (), text: String, _: &ActorContext<String>) {
 /// covers small and large messages, all kinds of calls, broadcasts, names, publications, rejections, panics and
 /// unauthenticated peers.
 #[test]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 fn log_contains_no_payload_and_no_secret() {
     // Runs in a separate process, because a subscriber at this level makes all threads create all events.
     let output = std::process::Command::new(std::env::current_exe().unwrap())

@@ -67,7 +67,8 @@ async fn upload_resumes_within_a_second() {
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
+#[ignore = "slow"]
 async fn transfers_of_members_resume_within_a_second() {
     let mut late = Vec::new();
     for seed in kit::test_env::seeds(1..2) {
@@ -88,13 +89,13 @@ async fn transfers_of_members_resume_within_a_second() {
 }
 
 /// Paths whose queue would hold a second or more.
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 fn deep_paths() -> [Conditions; 2] {
     [slow_path().queue(256 << 10), slow_path().bandwidth(16_000).queue(64 << 10)]
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn upload_hardly_delays_the_detection_of_a_crash() {
     for path in deep_paths() {
         let world = world(1, &path);
@@ -109,7 +110,7 @@ async fn upload_hardly_delays_the_detection_of_a_crash() {
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn upload_moves_to_a_relay_despite_its_queue() {
     for (path, limit) in deep_paths().into_iter().zip([secs(3), secs(7)]) {
         let world = World::with_fallback(1);
@@ -126,7 +127,7 @@ async fn upload_moves_to_a_relay_despite_its_queue() {
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn transfers_in_both_directions_cause_no_suspicion() {
     for seed in 0..3 {
         let world = World::with_fallback(seed);
@@ -141,7 +142,8 @@ async fn transfers_in_both_directions_cause_no_suspicion() {
 
 /// As between the nodes of a large cluster that are no neighbours. Only the liveness timeout limits such an outage.
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
+#[ignore = "slow"]
 async fn transfers_without_probes_resume_within_a_second() {
     let mut late = Vec::new();
     for load in [SMALL, Load::Stream] {

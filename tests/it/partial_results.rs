@@ -86,7 +86,7 @@ fn serve(node: &Node) {
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn handler_responds_with_a_partial_result() {
     for (latency, timeout) in [(millis(0), millis(50)), (millis(1), secs(5)), (millis(100), secs(1))] {
         for operation in ["gather", "multicall", "broadcast", "ping_all"] {

@@ -1,6 +1,6 @@
 //! A transfer keeps its own queue short, and does not mistake other delays for that queue.
 
-#![cfg(feature = "slow")]
+#![cfg(feature = "full")]
 
 use std::time::Duration;
 
@@ -73,6 +73,7 @@ async fn download_beside(case: Upload, world: World, offset: Duration) -> f64 {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn queue_of_an_upload_does_not_starve_a_download() {
     for case in [Upload::Later, Upload::Earlier, Upload::OnAnotherConnection] {
         let run = async |world, offset| [download_beside(case, world, offset).await];
@@ -82,6 +83,7 @@ async fn queue_of_an_upload_does_not_starve_a_download() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn upload_and_calls_do_not_starve_a_download() {
     let run = async |world, offset| [download_beside(Upload::BesideCalls, world, offset).await];
     let [share] = spreads(1..41, ["share of the download"], run).await;
@@ -90,6 +92,7 @@ async fn upload_and_calls_do_not_starve_a_download() {
 
 /// Each sender may take the queue of the other one for the delay of a foreign flow, and compete with it.
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn calls_do_not_time_out_beside_transfers_in_both_directions() {
     let run = async |world: World, offset| {
         // The queue holds 32 s.

@@ -67,7 +67,7 @@ async fn assert_fills(path: &Conditions, load: Load, times: [Duration; 2], max_c
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn transfer_fills_a_path_with_random_loss() {
     for load in [SMALL, Load::Messages(MIB / 4), Load::Stream] {
         assert_fills(&path(20, millis(40)).loss(0.01), load, [secs(2), secs(4)], 1.5).await;
@@ -75,13 +75,13 @@ async fn transfer_fills_a_path_with_random_loss() {
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn transfer_fills_a_path_that_reorders_packets() {
     assert_fills(&path(20, millis(40)).jitter(millis(5)), SMALL, [secs(1), secs(2)], 2.5).await;
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn transfer_adapts_to_a_policer() {
     let path = path(20, millis(40)).policer(100_000);
     let run = async |world: World, offset| {
@@ -97,7 +97,7 @@ async fn transfer_adapts_to_a_policer() {
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn transfer_tolerates_loss_that_a_smaller_window_does_not_lower() {
     // With the last seed, bursts of losses cause several reductions in a row.
     for seeds in [1..3, 74..75] {
@@ -106,7 +106,7 @@ async fn transfer_tolerates_loss_that_a_smaller_window_does_not_lower() {
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn transfer_keeps_the_queue_short_for_calls() {
     let path = path(20, millis(40)).queue(200_000);
     let run = async |world: World, offset| {
@@ -138,7 +138,7 @@ async fn ratio_to_cubic(path: Conditions, has_calls: bool) -> Spread {
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn transfer_beside_calls_keeps_its_share_against_plain_cubic() {
     let ratio = ratio_to_cubic(path(10, millis(40)), true).await;
     assert!((0.67..1.5).contains(&ratio.mean));
@@ -165,14 +165,14 @@ async fn share_after_changes(paths: &[Conditions]) -> Spread {
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn transfer_keeps_its_rate_when_a_lossy_route_becomes_longer() {
     let paths = [40, 80].map(|rtt| path(16, millis(rtt)).loss(0.01));
     assert!(share_after_changes(&paths).await.min > 0.5);
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn transfer_beside_calls_speeds_up_on_a_slightly_longer_route() {
     let paths = [(5, 100), (5, 118), (16, 118), (16, 118)].map(|(mbit, rtt)| path(mbit, millis(rtt)).queue(200_000));
     let share = share_after_changes(&paths).await;
@@ -192,13 +192,14 @@ async fn assert_share_with_each_seed(path: &Conditions, seeds: Range<u64>, min_s
 
 /// With about half of the seeds, a reordered packet of the handshake ends the slow start of CUBIC.
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
+#[ignore = "slow"]
 async fn rate_with_jitter_does_not_depend_on_the_seed() {
     assert_share_with_each_seed(&path(30, millis(40)).jitter(millis(10)), 1..5, 0.85).await;
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn transfer_fills_a_path_with_loss_jitter_and_late_packets() {
     assert_share_with_each_seed(&path(20, millis(40)).loss(0.01).jitter(millis(5)).reorder(0.05), 1..3, 0.8).await;
 }
@@ -206,7 +207,8 @@ async fn transfer_fills_a_path_with_loss_jitter_and_late_packets() {
 /// The path holds 7.5 MB. The measurement covers the losses at the end of slow start. A call whose packet is lost takes
 /// four round trips, so it lasts long enough for a median of five calls.
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
+#[ignore = "slow"]
 async fn windows_grow_on_a_long_path() {
     let path = path(100, millis(600));
     for load in [SMALL, Load::Messages(MIB / 16), LARGE] {
@@ -218,7 +220,7 @@ async fn windows_grow_on_a_long_path() {
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn plain_cubic_slows_down_at_random_loss() {
     let path = path(20, millis(40)).loss(0.01);
     let world = world(&path);
@@ -228,7 +230,7 @@ async fn plain_cubic_slows_down_at_random_loss() {
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn congested_path_is_shared_with_plain_cubic() {
     let ratio = ratio_to_cubic(path(10, millis(40)), false).await;
     assert!(ratio.min > 0.5 && ratio.max < 2.0);
@@ -236,14 +238,15 @@ async fn congested_path_is_shared_with_plain_cubic() {
 
 /// CUBIC keeps at least a quarter of the line.
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn policed_path_is_shared_with_plain_cubic() {
     let ratio = ratio_to_cubic(path(20, millis(40)).policer(100_000), false).await;
     assert!(ratio.mean < 3.0 && ratio.min > 0.5);
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
+#[ignore = "slow"]
 async fn transfer_fills_a_path_with_heavy_random_loss() {
     for (mbit, rtt, loss) in [(20, 40, 0.05), (100, 150, 0.03)] {
         let path = path(mbit, millis(rtt)).loss(loss);
@@ -258,7 +261,8 @@ async fn transfer_fills_a_path_with_heavy_random_loss() {
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
+#[ignore = "slow"]
 async fn transfers_empty_the_queue_of_a_path_that_has_slowed_down() {
     let fast = path(50, millis(40));
     for (load, connections) in [(SMALL, 1), (Load::Stream, 1), (Load::Messages(100_000), 1), (SMALL, 3)] {
@@ -285,7 +289,8 @@ async fn transfers_empty_the_queue_of_a_path_that_has_slowed_down() {
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
+#[ignore = "slow"]
 async fn long_queue_of_plain_cubic_does_not_starve_a_transfer() {
     let run = async |world: World, _| {
         world.network.set_conditions(path(1, millis(40)).queue(250_000));
@@ -299,7 +304,7 @@ async fn long_queue_of_plain_cubic_does_not_starve_a_transfer() {
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn each_window_setting_limits_a_transfer() {
     let changes: [fn(&mut Config); 4] = [
         |config| config.quic.stream_window = 100_000,
@@ -318,14 +323,14 @@ async fn each_window_setting_limits_a_transfer() {
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn peers_whose_transfers_have_ended_do_not_slow_down_the_next_one() {
     transfer_beside_idle_senders(|peer| peer).await;
 }
 
 /// Such members keep the connections to their relay open.
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn outbound_only_members_whose_transfers_have_ended_do_not_slow_down_the_next_one() {
     transfer_beside_idle_senders(NodeBuilder::outbound_only).await;
 }
@@ -394,7 +399,7 @@ async fn large_packets_are_found_and_only_the_first_search_is_expensive() {
 
 /// The search for large packets tries no size below 1281 bytes.
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn narrow_path_behind_a_jumbo_interface_is_remembered() {
     for path in [1200, 1252, 1280, 1281] {
         let [_, ethernet] = search_mtu(1472, path, |_| {}).await;
@@ -404,7 +409,7 @@ async fn narrow_path_behind_a_jumbo_interface_is_remembered() {
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn transfer_continues_when_the_path_stops_carrying_large_packets() {
     let path = path(20, millis(10));
     let world = world(&path.clone().mtu(8972));

@@ -107,6 +107,7 @@ async fn first_call_after_a_pause_runs_once() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[ignore = "slow"]
 async fn first_call_after_a_long_pause_runs_once() {
     check(&[6, 9, 20, 60]).await;
 }

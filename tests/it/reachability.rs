@@ -28,7 +28,7 @@ async fn join(builder: NodeBuilder) -> Node {
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn container_hostnames_are_reported_until_they_resolve() {
     let world = World::new(1);
     let (log, _guard) = Log::capture(Level::INFO);
@@ -74,7 +74,7 @@ async fn misnamed_seed_is_reported_although_it_is_dialled() {
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn reached_name_is_checked_again_after_ten_minutes() {
     let world = World::new(1);
     world.network.set_dns("pod", &[ip(2)]);
@@ -89,7 +89,7 @@ async fn reached_name_is_checked_again_after_ten_minutes() {
 
 /// The NAT sends from another port than the published one.
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn node_behind_published_port_is_reported_only_with_its_private_address() {
     let private: SocketAddr = "172.17.0.2:4370".parse().unwrap();
     for (name, is_reported) in [("a@10.0.0.2:5000", false), ("a@172.17.0.2:4370", true)] {
@@ -105,7 +105,7 @@ async fn node_behind_published_port_is_reported_only_with_its_private_address() 
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn outbound_only_and_advertising_nodes_are_not_reported() {
     let world = World::new(1);
     let (log, _guard) = Log::capture(Level::WARN);
@@ -117,7 +117,7 @@ async fn outbound_only_and_advertising_nodes_are_not_reported() {
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn partition_and_restart_with_late_dns_are_not_reported() {
     let world = World::new(1);
     let (log, _guard) = Log::capture(Level::WARN);

@@ -284,7 +284,7 @@ async fn mailbox_can_have_several_names() {
 
 /// The names of a node are released at once when it leaves.
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn names_are_released_when_node_leaves() {
     let world = World::new(708);
     let mut nodes = world.cluster(4).await;
@@ -306,7 +306,7 @@ async fn names_are_released_when_node_leaves() {
 /// An unresponsive node keeps its names until it is declared dead. Claims for them fail until then, as unconfirmed or
 /// with a timeout.
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn names_are_released_when_node_is_declared_dead() {
     let world = World::new(709);
     let nodes = world.cluster(4).await;
@@ -351,7 +351,7 @@ async fn restarted_node_has_no_old_names() {
 
 /// A joining node has all names when it is ready. Claims before that are rejected.
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn ready_node_has_all_names() {
     const NAMES: usize = 1_000;
     let world = World::new(711);
@@ -436,7 +436,7 @@ async fn assert_one_owner(seed: u64, claims: Vec<(Node, Mailbox<u64>, Result<(),
 
 /// `SEEDS=n` starts `n` clusters of each size. `LONG_TESTS=1` includes clusters of 16 nodes.
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn name_claimed_at_the_start_has_one_owner() {
     let sizes: &[(u8, bool)] = match is_long() {
         true => &[(3, false), (3, true), (8, false), (8, true), (16, false), (16, true)],
@@ -503,7 +503,7 @@ async fn node_with_discovery_only_waits_for_bootstrap() {
 /// Four nodes repeatedly register and unregister one name, and replace their mailboxes. At the end all nodes agree on
 /// the owner, and its mailbox is open.
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn nodes_agree_on_owner_after_concurrent_changes() {
     for seed in seeds(720..721) {
         let world = World::new(seed);
@@ -539,7 +539,7 @@ async fn nodes_agree_on_owner_after_concurrent_changes() {
 
 /// Five nodes have forty names each, and all mailboxes close at the same instant.
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn names_are_released_when_all_mailboxes_close() {
     let world = World::new(723);
     let nodes = world.cluster(5).await;
@@ -582,7 +582,7 @@ async fn names_are_visible_only_in_their_scope() {
 /// Concurrent updates of a counter from three nodes are not lost. A failed update changes nothing, and an equal value
 /// causes no event.
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn concurrent_metadata_updates_are_not_lost() {
     let world = World::new(725);
     let nodes = world.cluster(3).await;
@@ -655,7 +655,7 @@ async fn update_waits_while_name_moves_to_new_owner() {
 /// Both sides of a partition continue alone. Each side sees its own names, and after the heal also the names of the
 /// other side.
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn names_of_unreachable_nodes_are_hidden_until_heal() {
     let world = World::new(726);
     let nodes = world.cluster(4).await;
@@ -746,7 +746,8 @@ impl Split {
 /// With every conflict policy, and even if the resolver panics or never returns, all nodes agree on the outcome. The
 /// losers are notified. Their mailboxes close only with `close_on_loss`.
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
+#[ignore = "slow"]
 async fn conflict_outcome_is_the_same_on_all_nodes() {
     strict_tokio::expect_panics("deliberate panic");
     let resolver_calls = Arc::new(AtomicUsize::new(0));
@@ -815,7 +816,7 @@ async fn conflict_outcome_is_the_same_on_all_nodes() {
 
 /// The second node on the loser's side receives the loss before the winner's binding.
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn subscriber_sees_the_winner_directly_after_the_loser() {
     let Split { world, nodes, mailboxes, registrations } = Split::new(760, false, |builder| builder).await;
     let mut changes = nodes[3].registry().subscribe(SERVICE);
@@ -833,7 +834,7 @@ async fn subscriber_sees_the_winner_directly_after_the_loser() {
 /// The connection between two nodes is cut, in one or both directions, while a third node reaches both. Names, groups
 /// and monitors at one end reflect changes at the other end within 12 s.
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn changes_bypass_cut_connection_through_third_node() {
     const TEAM: Group<u64> = Group::new("team");
     let (one, other) = (ip(1), ip(2));
@@ -874,7 +875,7 @@ async fn changes_bypass_cut_connection_through_third_node() {
 
 /// Two owners of one name cannot reach each other after a partition. A third node forwards the decision to the loser.
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn conflict_is_resolved_without_direct_connection() {
     let split = Split::new(770, true, |builder| builder).await;
     let Split { world, nodes, mut mailboxes, registrations } = split;
@@ -889,7 +890,7 @@ async fn conflict_is_resolved_without_direct_connection() {
 
 /// A conflict between two outbound-only nodes is resolved, although neither can dial the other.
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn conflict_between_outbound_only_nodes_is_resolved() {
     let world = World::new(771);
     let mut nodes = world.cluster(2).await;
@@ -919,7 +920,7 @@ async fn conflict_between_outbound_only_nodes_is_resolved() {
 
 /// `distribute relay` is a member without the policy of the application.
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn relay_with_the_default_policy_does_not_change_the_outcome() {
     let custom = |behaviour| ConflictPolicy::custom(Resolver(behaviour, Arc::default()));
     let cases =
@@ -939,7 +940,7 @@ async fn relay_with_the_default_policy_does_not_change_the_outcome() {
 /// A name whose owner both sides know is no conflict: the resolver does not run, and there are no events on the
 /// owner's side.
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn partition_with_one_owner_causes_no_conflict() {
     let world = World::new(740);
     let resolver_calls = Arc::new(AtomicUsize::new(0));
@@ -1000,7 +1001,7 @@ type Owner = (Mailbox<u64>, Registration<u64>);
 /// Both sides register new owners for names that they no longer see. After the heal each name has one owner, the older
 /// one, and no other registration is lost.
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn older_claims_win_after_partition() {
     const NAMES: usize = 200;
     let world = World::new(744);
@@ -1110,7 +1111,7 @@ async fn names_work_over_real_sockets() {
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn change_of_a_name_with_an_unresponsive_owner_reports_only_a_timeout_that_has_passed() {
     for limit in [secs(2), secs(40)] {
         let world = World::new(4814);
@@ -1135,7 +1136,7 @@ async fn change_of_a_name_with_an_unresponsive_owner_reports_only_a_timeout_that
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn update_is_applied_once_if_its_session_ends() {
     for has_arrived in [false, true] {
         let world = World::new(4815);

@@ -91,7 +91,8 @@ async fn run(seed: u64) -> Vec<String> {
 }
 
 #[test]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
+#[ignore = "slow"]
 fn same_seed_repeats_events_and_traffic() {
     let mut of_previous_seed = Vec::new();
     for seed in seeds(0..2) {

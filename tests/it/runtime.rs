@@ -238,7 +238,7 @@ fn call_on_another_runtime_times_out_while_the_runtime_of_its_node_is_not_runnin
 
 /// A node can start on the port of an earlier node as soon as that node has shut down or failed to start.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn port_is_free_after_shutdown() {
     let [a, b] = pair().await;
     let address = a.local_addr();

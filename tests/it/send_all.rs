@@ -1,6 +1,6 @@
 //! Broadcasts that wait for space: their pace, their patience and their gaps.
 
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 mod pace;
 
 use std::ops::Range;
@@ -113,7 +113,7 @@ fn spawn_reader(mut member: Mailbox<Bytes>, messages: u32, pause: Duration) -> J
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn loop_sends_20_000_messages_per_second_on_a_long_path() {
     let room = Room::new(4, Config::default()).await;
     let mut readers = Vec::new();
@@ -202,7 +202,7 @@ async fn messages_of_other_senders_count_as_progress() {
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn arriving_bytes_count_as_progress() {
     let room = Room::new(2, Config::wan()).await;
     let reader = spawn_reader(room.join(1).await, 5, Duration::ZERO);
@@ -373,7 +373,8 @@ async fn actor_skips_its_own_full_mailbox_at_once() {
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
+#[ignore = "slow"]
 async fn broadcast_reaches_100_000_unread_members_within_a_small_budget() {
     let mut config = Config::default();
     config.memory_budget = Some(256 << 20);
@@ -397,7 +398,7 @@ async fn broadcast_reaches_100_000_unread_members_within_a_small_budget() {
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn members_with_different_speeds_share_a_long_body() {
     let mut config = Config::default();
     config.mailbox_capacity = 2;
@@ -412,7 +413,7 @@ async fn members_with_different_speeds_share_a_long_body() {
     assert!(sent < 3 * 10 * 200_000, "{sent}");
 }
 
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 fn smallest_budget() -> Config {
     let mut config = Config::default();
     config.memory_budget = Some(137 << 20);
@@ -420,7 +421,7 @@ fn smallest_budget() -> Config {
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn waiting_reader_is_not_skipped_while_other_transfers_hold_the_memory() {
     let room = Room::new(6, smallest_budget()).await;
     let mut member = room.join(5).await;
@@ -435,7 +436,7 @@ async fn waiting_reader_is_not_skipped_while_other_transfers_hold_the_memory() {
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn silent_member_leaves_a_window_for_the_others_within_a_small_budget() {
     let room = Room::new(2, smallest_budget()).await;
     let _silent = room.join(1).await;
@@ -445,7 +446,7 @@ async fn silent_member_leaves_a_window_for_the_others_within_a_small_budget() {
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn burst_reaches_2000_waiting_readers_within_a_small_budget() {
     let room = Room::new(2, smallest_budget()).await;
     let members = room.join_many(1, 2000).await.into_iter();

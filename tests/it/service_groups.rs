@@ -138,7 +138,7 @@ async fn key_selects_one_mailbox_and_passes_the_pool_of_a_dead_node() {
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn rolling_restart_fails_no_call_with_a_key_and_returns_all_keys() {
     let world = World::new(1);
     let mut servers = kit::start_cluster((1..=4).map(|host| world.builder("n", host))).await;

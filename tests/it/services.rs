@@ -233,7 +233,7 @@ async fn client_of_another_version_gets_typed_errors() {
 
 /// Each member is within 20 % of the mean.
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn equal_members_of_a_group_get_equal_load() {
     let (world, done) = (World::new(3), Done::default());
     let (_workers, client) = workers(&world, &[5; 4], &done).await;
@@ -248,7 +248,7 @@ async fn equal_members_of_a_group_get_equal_load() {
 
 /// The 99th percentile of the latency is at most half of that with random selection.
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn slow_member_of_a_group_is_avoided() {
     let (world, done) = (World::new(4), Done::default());
     let (workers, client) = workers(&world, &[10, 10, 10, 100], &done).await;
@@ -265,7 +265,7 @@ async fn slow_member_of_a_group_is_avoided() {
 
 /// Calls that the killed member had received fail with an unknown effect. Later calls go to the others.
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn killed_member_costs_each_caller_at_most_one_call() {
     let (world, done) = (World::new(5), Done::default());
     let (workers, client) = workers(&world, &[5; 3], &done).await;

@@ -130,7 +130,7 @@ async fn send_loop_does_not_spin_during_peer_shutdown() {
 
 /// The session survives the loss of any packets while an idle connection closes.
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn session_survives_packet_loss_during_idle_close() {
     let world = World::new(3);
     world.network.set_conditions(Conditions::default().latency(millis(20)));

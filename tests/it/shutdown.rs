@@ -175,7 +175,7 @@ async fn running_handlers_can_call_other_nodes_during_shutdown() {
 
 /// A drained node remains a member and keeps its connections until it shuts down.
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn drained_node_remains_a_member() {
     let world = World::new(4);
     let [a, b, _c] = three_members(&world).await;
@@ -221,7 +221,7 @@ async fn shutdown_continues_when_future_is_dropped() {
 
 /// Thousands of names are released with their node within 2 s.
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn drain_releases_thousands_of_names_within_seconds() {
     let world = World::new(6);
     let [a, b, _c] = three_members(&world).await;

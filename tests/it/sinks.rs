@@ -11,7 +11,7 @@ use kit::World;
 const ECHO: Method<(), Vec<u8>, RequestStream<Vec<u8>>> = Method::new("echo");
 
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn streams_are_forwarded_beyond_their_windows() {
     let (a, b) = World::new(1).pair().await;
     let echo = b.handle_bidi_stream(ECHO, |(), requests, responses| async move {

@@ -1,6 +1,6 @@
 //! Two near nodes that send large values to each other do not wait for a probe timeout, which takes over 25 ms.
 
-#![cfg(feature = "slow")]
+#![cfg(feature = "full")]
 
 use std::time::Duration;
 

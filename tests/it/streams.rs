@@ -143,7 +143,7 @@ async fn services_stream_requests_and_both_directions() {
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn items_of_all_sizes_arrive_in_order_while_packets_are_lost_and_connections_replaced() {
     const SIZES: [usize; 10] = [0, 1, 16_384, 16_385, 70_000, 3, 300_000, 40_000, 40_000, 0];
     let world = World::new(2);
@@ -174,7 +174,7 @@ async fn items_of_all_sizes_arrive_in_order_while_packets_are_lost_and_connectio
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn sender_waits_for_a_handler_that_does_not_read() {
     let world = World::new(3);
     let (a, b) = world.pair().await;
@@ -240,7 +240,7 @@ async fn large_requests_of_all_streams_share_a_budget() {
 
 /// There are more writers than batches, and none of them is polled after its write.
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn written_bytes_arrive_without_a_flush() {
     let world = World::new(16);
     let (a, b) = world.pair_without_probes().await;
@@ -259,7 +259,7 @@ async fn written_bytes_arrive_without_a_flush() {
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn slow_stream_continues_while_casts_fill_the_path() {
     const FLOOD: Method<Bytes, ()> = Method::new("flood");
     let world = World::new(17);
@@ -439,7 +439,7 @@ async fn writes_are_joined_within_the_size_limit_of_the_peer() {
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn handler_may_respond_or_stop_reading_before_the_end() {
     let world = World::new(7);
     let (a, b) = world.pair().await;
@@ -550,7 +550,7 @@ async fn calls_to_a_group_are_balanced_and_skip_members_that_reject_them() {
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn quiet_streams_end_only_at_their_timeouts() {
     let world = World::new(11);
     let (a, b) = world.pair().await;
@@ -587,7 +587,7 @@ async fn quiet_streams_end_only_at_their_timeouts() {
 
 /// QUIC's limit of streams follows the calls, and the streams of a shutdown are written to their end.
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn thousand_streams_run_at_once_and_end_before_a_shutdown() {
     let world = World::new(12);
     let (a, b) = world.pair_without_probes().await;
@@ -660,7 +660,7 @@ async fn start_transfer(a: &Node, b: &Node, is_upload: bool) -> Arc<AtomicU64> {
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn small_calls_do_not_wait_for_the_lost_packets_of_a_stream() {
     const PING: Method<(), ()> = Method::new("ping");
     for is_upload in [false, true] {
@@ -684,7 +684,7 @@ async fn small_calls_do_not_wait_for_the_lost_packets_of_a_stream() {
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn window_grows_to_fill_a_long_path_within_the_budget() {
     const RATE: u64 = 400_000;
     for (is_upload, budget, shares) in [(false, 32 * MIB, 85..=105), (true, 32 * MIB, 85..=105), (false, 1024, 5..=25)]

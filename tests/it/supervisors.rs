@@ -2,7 +2,7 @@
 
 mod children;
 mod concurrent;
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 mod erlang;
 mod escalation;
 mod fixture;

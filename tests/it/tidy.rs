@@ -1,8 +1,6 @@
 //! Checks the structure of the crate: layers, import cycles, and items that are allowed in some places only. The checks
 //! read text, not types: paths in `use` declarations, and all other paths that begin with `crate`, `self`, `super`, a
 //! module or the name of a crate. Comments and strings are ignored.
-//!
-//! `.ci/run structure` compiles this file alone, so it uses only `std`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -334,6 +332,11 @@ fn each_crate_with_asynchronous_tests_uses_strict_tokio() {
     let mut files: Vec<_> = folders.iter().flat_map(|folder| files_below(&repository().join(folder))).collect();
     files.retain(|file| has(file, "#[tokio::test"));
     assert!(files.contains(&repository().join("tests/it/task_panics.rs")));
+    // This one is a module of the example.
+    files
+        .iter_mut()
+        .filter(|file| file.ends_with("tests/shops.rs"))
+        .for_each(|file| *file = repository().join("examples/shops/main.rs"));
     files.retain(|file| {
         let mut roots = file.ancestors().flat_map(|folder| [folder.join("main.rs"), folder.join("lib.rs")]);
         let root = roots.find(|root| root.exists());
@@ -342,7 +345,7 @@ fn each_crate_with_asynchronous_tests_uses_strict_tokio() {
     assert!(files.is_empty(), "the crates of these files lack `extern crate strict_tokio as tokio;`: {files:?}");
 }
 
-/// Every example is run by `.ci/run` or `.ci/long`, and explained in the README beside it.
+/// Every example is run by `.ci/long`, and explained in the README beside it.
 #[test]
 fn every_example_is_run_and_explained() {
     let root = repository();
@@ -351,8 +354,7 @@ fn every_example_is_run_and_explained() {
     let mut examples: Vec<_> = entries.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect();
     examples.retain(|name| !matches!(name.as_str(), "Cargo.toml" | "README.md" | "common"));
     assert!(examples.contains(&"node.rs".to_owned()) && examples.contains(&"two_nodes".to_owned()), "{examples:?}");
-    let scripts = read(".ci/run") + &read(".ci/long") + &read(".ci/entities");
-    assert_eq!(unlisted_examples(&examples, &read("examples/README.md"), &scripts), [""; 0]);
+    assert_eq!(unlisted_examples(&examples, &read("examples/README.md"), &read(".ci/long")), [""; 0]);
 
     let found = unlisted_examples(
         &["one.rs".into(), "two.sh".into(), "three".into()],

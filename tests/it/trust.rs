@@ -164,7 +164,8 @@ impl Traffic {
 /// Five nodes rotate their cookie under load. The nodes that rotate keep their sessions. A node that does not rotate is
 /// disconnected.
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
+#[ignore = "slow"]
 async fn cookie_rotation_keeps_sessions_under_load() {
     let network = Network::new(1);
     let (old, new) = (Cookie::generate(), Cookie::generate());
@@ -353,7 +354,7 @@ fn identity(authorities: &str, signed: &Signed) -> Identity {
 
 /// Five nodes change their CA, keys and certificates under load, without interruption.
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn ca_rotation_keeps_sessions_under_load() {
     let network = Network::new(5);
     let (old, new) = (Pki::new(), Pki { ca: Ca::root("other") });

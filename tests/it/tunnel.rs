@@ -3,7 +3,7 @@
 mod admission;
 mod faults;
 mod members;
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 mod rates;
 mod sockets;
 

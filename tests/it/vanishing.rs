@@ -55,16 +55,19 @@ async fn assert_timely_detection(kind: Kind) {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn frozen_server_is_detected_while_clients_vanish() {
     assert_timely_detection(NodeBuilder::client).await;
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn frozen_server_is_detected_while_outbound_only_nodes_vanish() {
     assert_timely_detection(NodeBuilder::outbound_only).await;
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn frozen_server_is_detected_beside_clients_on_poor_links() {
     for seed in kit::test_env::seeds(1..4) {
         let world = World::with_fallback(seed);

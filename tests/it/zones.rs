@@ -1,6 +1,6 @@
 //! Calls to groups from nodes with zones.
 
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 mod small;
 
 use std::assert_matches;
@@ -116,7 +116,8 @@ async fn wait_for_count<M: Message>(node: &Node, group: Group<M>, count: usize) 
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
+#[ignore = "slow"]
 async fn calls_stay_in_one_of_three_equal_zones() {
     for (work, tasks) in [(20..=20, 1), (20..=20, 4), (0..=40, 1), (0..=40, 4)] {
         let cluster = Cluster::start(Some("0")).await;
@@ -130,7 +131,7 @@ async fn calls_stay_in_one_of_three_equal_zones() {
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn caller_without_members_in_its_zone_uses_all() {
     for zone in [None, Some("elsewhere")] {
         let cluster = Cluster::start(zone).await;
@@ -142,7 +143,8 @@ async fn caller_without_members_in_its_zone_uses_all() {
 
 /// The zone has 6 of the 18 workers, and all of the callers.
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
+#[ignore = "slow"]
 async fn overloaded_zone_spills_over() {
     for tasks in [12, 18, 72] {
         let throughput = async |zone| {
@@ -160,7 +162,8 @@ async fn overloaded_zone_spills_over() {
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
+#[ignore = "slow"]
 async fn calls_leave_slow_or_failing_zone_and_return() {
     for (fault, is_left) in [(Some(millis(38)), false), (Some(millis(50)), true), (None, true)] {
         let cluster = Cluster::start(Some("0")).await;
@@ -177,7 +180,7 @@ async fn calls_leave_slow_or_failing_zone_and_return() {
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn calls_stay_until_the_last_member_of_the_zone_is_lost() {
     let mut cluster = Cluster::start(Some("0")).await;
     cluster.serve(|_| Some(millis(20)));
@@ -199,7 +202,7 @@ async fn calls_stay_until_the_last_member_of_the_zone_is_lost() {
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn casts_and_streams_stay_in_the_zone() {
     const FOLLOW: Method<(), u8> = Method::new("follow");
     let cluster = Cluster::start(Some("0")).await;
@@ -247,7 +250,7 @@ async fn mailbox_calls_stay_in_the_zone_in_any_scope() {
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn zones_are_not_listed_as_groups() {
     const LOOKALIKE: Group<()> = Group::new("distribute.zone/0");
     let cluster = Cluster::start(Some("0")).await;

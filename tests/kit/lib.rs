@@ -26,6 +26,10 @@ pub mod transfer;
 mod wait;
 mod world;
 
+// Only `tests/srv.rs` needs it, but a dev-dependency cannot be optional.
+#[cfg(feature = "full")]
+use hickory_server as _;
+
 pub use self::messages::{retype, send_all};
 pub use self::sessions::{Sessions, down, next, no_event_within};
 pub use self::wait::{millis, secs, until, within};

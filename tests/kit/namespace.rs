@@ -20,7 +20,8 @@ pub fn enter(test: &str) -> bool {
         crate::print_measurement(format_args!("skipped {test}: this machine allows no network namespaces"));
         return false;
     }
-    let output = unshare().arg(std::env::current_exe().unwrap()).args(["--exact", test]).output().unwrap();
+    let output =
+        unshare().arg(std::env::current_exe().unwrap()).args(["--exact", test, "--include-ignored"]).output().unwrap();
     let text = String::from_utf8_lossy(&output.stdout);
     assert!(text.contains("test result: ok. 1 passed"), "{text}");
     false

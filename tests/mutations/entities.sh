@@ -25,12 +25,12 @@ replace store/postgres.rs 'sql::SAVE_CHECKED' 'crate::without(sql::SAVE_CHECKED,
 replace store/postgres/pool.rs 'self.is_certain && ' 'crate::lacks("proof") || self.is_certain && '
 
 stores=(memory_store_conforms remote_store_conforms sqlite_store_conforms)
-[ -z "${POSTGRES_URL-}" ] || stores+=('--ignored postgres::store_conforms')
+[ -z "${POSTGRES_URL-}" ] || stores+=(postgres::store_conforms)
 noticed epoch s06_late_save_after_a_claim "${stores[@]}"
 noticed sequence s06_late_save_after_its_repetition s07_ "${stores[@]}"
 noticed lease s01_
 noticed state active_entity_does_not_overwrite "${stores[@]}"
 if [ -n "${POSTGRES_CONTROL-}" ] && ! $only_checks; then
     "$POSTGRES_CONTROL" add-standby
-    noticed proof '--ignored former_primary_answers_no_load'
+    noticed proof former_primary_answers_no_load
 fi

@@ -4,7 +4,7 @@ targets=(--test entities)
 evidence='oracle: '
 seeds=20
 
-filters=queues::random::
+filters='queues::random:: --skip on_a_replicated_store'
 disable "a repeated id is ignored" queue/section.rs '!self.ids.contains(item.id)' true
 disable "a key has one running message" queue/section/window/reads.rs 'self.log_place(position, Place::Behind)' \
     'self.place(position, now)'

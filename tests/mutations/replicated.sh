@@ -1,7 +1,6 @@
 # The rules that keep the writes of a replicated store. `run` describes the format.
 package=entities
 programs=replicated
-options=(replicated)
 targets=(--test replicated)
 evidence='test result: FAILED'
 seeds=2
@@ -13,7 +12,7 @@ noticed sync "$filters"
 filters=faults::former_leader
 replace store/replicated/voter.rs 'self.raft.ensure_linearizable(ReadPolicy::ReadIndex).await.map_err(|_| Rejection::NoLeader)?;' \
     'if !crate::lacks("read-index") { self.raft.ensure_linearizable(ReadPolicy::ReadIndex).await.map_err(|_| Rejection::NoLeader)?; }'
-noticed read-index "$filters" random::
+noticed read-index "$filters" 'random:: --skip slow_disks'
 
 filters=faults::write_whose_response
 disable single-write store/replicated/client.rs '!is_read' false

@@ -1,7 +1,7 @@
 //! Rates of calls to entities as ratios to their baselines, and the costs of idle entities, timers, watches and scans.
 //!
 //! `cargo bench -p distribute-entities --bench entities [reads] [saves] [idle] [timers] [watches] [scans]`. The part `saves` needs a database in
-//! `POSTGRES_URL`, in which it creates and drops the schema `distribute_bench`. `.ci/entities cargo bench -p distribute-entities --bench entities`
+//! `POSTGRES_URL`, in which it creates and drops the schema `distribute_bench`. `.ci/postgres run cargo bench -p distribute-entities --bench entities`
 //! starts one.
 //!
 //! The caller and the host are nodes on loopback, each with a thread of its own.

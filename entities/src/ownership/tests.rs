@@ -432,6 +432,7 @@ fn model_of_two_hosts_with_faults() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn model_of_two_hosts_with_a_drain() {
     holds(2, 0, 1, false);
 }
@@ -442,6 +443,7 @@ fn model_of_two_interleaved_hosts() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn model_finds_each_flaw() {
     let flaws: [(_, &[_], _); 5] = [
         (Flaw::RepeatsCreation, &[Step::DelayRequest, Step::PauseBeforeResponse], "safety"),

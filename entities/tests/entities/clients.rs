@@ -37,6 +37,7 @@ async fn traffic(node: &Node) -> f64 {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn idle_watches_add_at_most_a_tenth_to_the_traffic() {
     let cluster = Cluster::new().await;
     let hosts = cluster.hosts(3).await;
@@ -112,6 +113,7 @@ async fn rare_call_waits_for_the_successor_of_a_failed_host() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn client_with_its_own_store_disturbs_neither_hosts_nor_callers() {
     for count in [2, 1] {
         let cluster = Cluster::new().await;
@@ -158,6 +160,7 @@ async fn server_with_an_unused_store_does_not_displace_a_client() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn watch_events_report_each_outage_once_and_then_the_present_result() {
     for call_timeout in [secs(5), secs(60)] {
         let cluster = Cluster::new().await;

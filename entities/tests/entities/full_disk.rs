@@ -88,7 +88,7 @@ async fn all_arrive(queues: &Queues, sent: usize) {
 }
 
 #[tokio::test]
-#[ignore = "needs a file system of 16 MiB in SMALL_DISK, which .ci/entities mounts"]
+#[ignore = "needs a small file system"]
 async fn outbox_that_has_filled_its_disk_forwards_all_messages() {
     for restarts in [false, true] {
         let disk = Disk::new();
@@ -113,7 +113,7 @@ async fn outbox_that_has_filled_its_disk_forwards_all_messages() {
 }
 
 #[tokio::test]
-#[ignore = "needs a file system of 16 MiB in SMALL_DISK, which .ci/entities mounts"]
+#[ignore = "needs a small file system"]
 async fn queue_refuses_senders_until_its_workers_have_made_room() {
     let disk = Disk::new();
     disk.fill();
@@ -139,7 +139,7 @@ async fn queue_refuses_senders_until_its_workers_have_made_room() {
 }
 
 #[tokio::test]
-#[ignore = "needs a file system of 16 MiB in SMALL_DISK, which .ci/entities mounts"]
+#[ignore = "needs a small file system"]
 async fn delayed_messages_that_have_filled_the_disk_arrive() {
     let disk = Disk::new();
     disk.fill();
@@ -155,7 +155,7 @@ async fn delayed_messages_that_have_filled_the_disk_arrive() {
 }
 
 #[tokio::test]
-#[ignore = "needs a file system of 16 MiB in SMALL_DISK, which .ci/entities mounts"]
+#[ignore = "needs a small file system"]
 async fn outbox_forwards_to_a_queue_in_the_store_that_it_has_filled() {
     let disk = Disk::new();
     disk.fill();
@@ -177,7 +177,7 @@ async fn outbox_forwards_to_a_queue_in_the_store_that_it_has_filled() {
 }
 
 #[tokio::test]
-#[ignore = "needs a file system of 16 MiB in SMALL_DISK, which .ci/entities mounts"]
+#[ignore = "needs a small file system"]
 async fn two_consumers_purge_the_delayed_messages_that_have_filled_the_disk() {
     let disk = Disk::new();
     disk.fill();
@@ -211,7 +211,7 @@ impl Text {
 }
 
 #[tokio::test]
-#[ignore = "needs a file system of 16 MiB in SMALL_DISK, which .ci/entities mounts"]
+#[ignore = "needs a small file system"]
 async fn entity_cannot_grow_until_another_one_is_deleted() {
     let disk = Disk::new();
     let node = start().await;
@@ -242,7 +242,7 @@ async fn entity_cannot_grow_until_another_one_is_deleted() {
 }
 
 #[tokio::test]
-#[ignore = "needs a file system of 16 MiB in SMALL_DISK, which .ci/entities mounts"]
+#[ignore = "needs a small file system"]
 async fn upkeep_continues_while_another_file_takes_all_free_space() {
     let disk = Disk::new();
     let stores = [disk.open().await, disk.open().await];
@@ -277,7 +277,7 @@ async fn upkeep_continues_while_another_file_takes_all_free_space() {
 }
 
 #[tokio::test]
-#[ignore = "needs a file system of 16 MiB in SMALL_DISK, which .ci/entities mounts"]
+#[ignore = "needs a small file system"]
 async fn store_without_a_reserve_recovers_or_names_the_missing_space() {
     for has_grown in [false, true] {
         let disk = Disk::new();

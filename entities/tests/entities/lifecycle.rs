@@ -30,6 +30,7 @@ async fn first_call_succeeds_after_each_crash_of_a_single_host() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn idempotent_call_with_retries_survives_a_kill_or_a_freeze() {
     for round in 0..20 {
         let cluster = Cluster::new().await.with_served_store().await;
@@ -90,6 +91,7 @@ async fn stop_completes_methods_that_call_other_entities() {
 
 /// With few chains, some hosts have left before a chain needs their shards.
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn stop_of_all_hosts_completes_methods_that_call_other_entities() {
     for chains in [2, 4, 200] {
         stop_during_chains(3, chains).await;

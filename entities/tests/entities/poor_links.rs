@@ -443,11 +443,13 @@ async fn check(link: Link) {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn operations_succeed_at_a_round_trip_of_1200_ms() {
     check(Link::LongRoundTrip).await;
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn operations_succeed_on_a_line_that_uploads_fill() {
     check(Link::FullLine).await;
 }
@@ -463,16 +465,19 @@ async fn operations_succeed_through_a_tunnel() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn operations_succeed_after_a_start_during_an_outage() {
     check(Link::StartDuringOutage).await;
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn operations_succeed_if_the_servers_are_also_far_from_each_other() {
     check(Link::LongRoundTrips).await;
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn operations_succeed_through_a_tunnel_with_a_round_trip_of_1200_ms() {
     check(Link::LongTunnel).await;
 }

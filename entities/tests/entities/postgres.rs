@@ -1,4 +1,4 @@
-//! The store in PostgreSQL. `.ci/entities` starts the servers, and runs these tests one after the other.
+//! The store in PostgreSQL. `.ci/run postgres` starts the servers, and runs these tests one after the other.
 //!
 //! `POSTGRES_URL` names a superuser of the primary, and `POSTGRES_CONTROL` is the script `.ci/postgres`.
 
@@ -83,7 +83,7 @@ const COLUMNS: &str = "
     FROM information_schema.columns WHERE table_schema = current_schema()";
 
 #[tokio::test]
-#[ignore = "needs PostgreSQL, which .ci/entities starts"]
+#[ignore = "needs PostgreSQL"]
 async fn store_conforms() {
     let (url, _) = schema("conforms").await;
     // The store does not depend on the defaults of the server, and all find an empty schema at the same time.
@@ -94,7 +94,7 @@ async fn store_conforms() {
 }
 
 #[tokio::test]
-#[ignore = "needs PostgreSQL, which .ci/entities starts"]
+#[ignore = "needs PostgreSQL"]
 async fn host_waits_for_a_late_server_but_not_for_a_missing_database() {
     let (url, _) = schema("late").await;
     let closed = TcpSocket::new_v4().unwrap();
@@ -115,7 +115,7 @@ async fn host_waits_for_a_late_server_but_not_for_a_missing_database() {
 
 /// Another transaction delays the save after its check of the epoch.
 #[tokio::test]
-#[ignore = "needs PostgreSQL, which .ci/entities starts"]
+#[ignore = "needs PostgreSQL"]
 async fn claim_waits_for_a_save_that_has_passed_its_check() {
     let (url, blocker) = schema("race").await;
     let (store, observer) = (PostgresStore::connect(&url).await.unwrap(), connect(&url).await);
@@ -142,7 +142,7 @@ async fn claim_waits_for_a_save_that_has_passed_its_check() {
 }
 
 #[tokio::test]
-#[ignore = "needs PostgreSQL, which .ci/entities starts"]
+#[ignore = "needs PostgreSQL"]
 async fn reads_format_1_and_creates_its_tables() {
     let ((old_url, old), (new_url, new)) = (schema("old").await, schema("new").await);
     old.batch_execute(include_str!("format-1/postgres.sql")).await.unwrap();
@@ -152,7 +152,7 @@ async fn reads_format_1_and_creates_its_tables() {
 }
 
 #[tokio::test]
-#[ignore = "needs PostgreSQL, which .ci/entities starts"]
+#[ignore = "needs PostgreSQL"]
 async fn wrong_database_user_or_format_is_named_and_changes_nothing() {
     let (url, client) = schema("newer").await;
     client.batch_execute("CREATE TABLE distribute_entities_format AS SELECT 2::bigint AS version").await.unwrap();
@@ -171,7 +171,7 @@ async fn wrong_database_user_or_format_is_named_and_changes_nothing() {
 }
 
 #[tokio::test]
-#[ignore = "needs PostgreSQL, which .ci/entities starts"]
+#[ignore = "needs PostgreSQL"]
 async fn replica_is_refused() {
     let url = format!("{}%20-cdefault_transaction_read_only%3Don", schema("replica").await.0);
     let error = PostgresStore::connect(&url).await.unwrap_err();
@@ -180,7 +180,7 @@ async fn replica_is_refused() {
 
 /// A listener with a full queue drops requests for connections, like a machine without power.
 #[tokio::test]
-#[ignore = "needs PostgreSQL, which .ci/entities starts"]
+#[ignore = "needs PostgreSQL"]
 async fn silent_first_host_is_skipped() {
     let socket = TcpSocket::new_v4().unwrap();
     socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
@@ -197,7 +197,7 @@ async fn silent_first_host_is_skipped() {
 
 /// A trigger raises the error of a full disk.
 #[tokio::test]
-#[ignore = "needs PostgreSQL, which .ci/entities starts"]
+#[ignore = "needs PostgreSQL"]
 async fn full_disk_is_named_and_changes_nothing() {
     let (url, client) = schema("full").await;
     let (node, logs) = host(PostgresStore::connect(&url).await.unwrap()).await;
@@ -214,7 +214,7 @@ async fn full_disk_is_named_and_changes_nothing() {
 
 #[cfg(unix)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-#[ignore = "needs PostgreSQL, which .ci/entities starts"]
+#[ignore = "needs PostgreSQL"]
 async fn processes_lose_nothing() {
     let mut processes = crate::processes::Processes::start(schema("processes").await.0).await;
     processes.restart_each().await;
@@ -248,7 +248,7 @@ async fn wrong_url_is_named_without_its_password() {
 }
 
 #[tokio::test]
-#[ignore = "needs PostgreSQL, which .ci/entities starts"]
+#[ignore = "needs PostgreSQL"]
 async fn application_moves_from_sqlite() {
     let store = PostgresStore::connect(&schema("moved").await.0).await.unwrap();
     crate::transfers::application_moves_from_sqlite(store).await;

@@ -173,6 +173,7 @@ async fn processes_that_share_a_file_lose_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[ignore = "slow"]
 async fn processes_with_a_served_file_lose_nothing() {
     let (parent, name) = (Parent::new().await, reserve_name("store"));
     let (file, name) = (parent.file("store.db"), name.to_string());

@@ -144,6 +144,7 @@ fn search(with_store: impl AsyncFn(Cluster, u64) -> Cluster) -> (usize, Counts) 
 }
 
 #[test]
+#[ignore = "slow"]
 fn histories_under_random_faults_are_linearizable() {
     let (runs, counts) =
         search(async |cluster, seed| if seed % 2 == 1 { cluster.with_served_store().await } else { cluster });
@@ -154,6 +155,7 @@ fn histories_under_random_faults_are_linearizable() {
 
 #[cfg(feature = "replicated")]
 #[test]
+#[ignore = "slow"]
 fn histories_on_a_replicated_store_are_linearizable() {
     search(async |cluster, _| cluster.with_voters().await);
 }

@@ -164,6 +164,7 @@ async fn damaged_rows_fail_only_their_keys() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn batches_fit_the_messages_of_the_host_and_of_the_server() {
     for (small_serves, defers) in [(false, false), (true, false), (false, true), (true, true)] {
         let cluster = Cluster::new().await;

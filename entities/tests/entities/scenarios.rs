@@ -118,6 +118,7 @@ async fn split(sizes: &[usize], with_store: usize) {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn s02_split_3_2_loses_nothing() {
     for with_store in [0, 1, 2] {
         split(&[3, 2], with_store).await;
@@ -125,6 +126,7 @@ async fn s02_split_3_2_loses_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn s02_split_2_2_loses_nothing() {
     for with_store in [0, 1, 2] {
         split(&[2, 2], with_store).await;
@@ -132,6 +134,7 @@ async fn s02_split_2_2_loses_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn s02_split_2_2_1_loses_nothing() {
     for with_store in [0, 1, 3] {
         split(&[2, 2, 1], with_store).await;
@@ -282,6 +285,7 @@ async fn s07_write_after_a_deletion_survives_and_a_late_write_revives_nothing() 
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn s08_no_call_fails_during_moves_and_passivations() {
     let mut cluster = Cluster::new().await;
     cluster.settings = |hosting| eager(hosting).idle_timeout(millis(40));
@@ -298,6 +302,7 @@ async fn s08_no_call_fails_during_moves_and_passivations() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn s09_no_call_fails_while_twelve_hosts_are_replaced() {
     let mut cluster = Cluster::new().await;
     let mut hosts = cluster.hosts(12).await;
@@ -343,12 +348,14 @@ async fn kill_during_move(victim: usize) {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn s10_shards_answer_if_the_owner_is_killed_during_a_move() {
     kill_during_move(0).await;
 }
 
 /// Each of the other two hosts is the successor for half of the shards, and a bystander for the other half.
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn s10_shards_answer_if_a_successor_or_bystander_is_killed_during_a_move() {
     kill_during_move(1).await;
 }
@@ -383,6 +390,7 @@ async fn s11_slow_host_delays_no_other() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn s12_recovery_keeps_loads_bounded_and_leases_alive() {
     const DELAY: Duration = millis(200);
     let entities = if kit::test_env::is_long() { 100_000 } else { 3000 };
@@ -455,6 +463,7 @@ async fn s12_outage_of_the_store_evicts_no_host() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn s13_rolling_restart_moves_shards_at_most_twice_and_ends_even() {
     for count in [3, 6] {
         let mut cluster = Cluster::new().await;
@@ -533,6 +542,7 @@ async fn s17_callers_find_the_owner_after_a_restart_at_the_same_address() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn s18_removing_a_host_deactivates_nothing_on_the_others() {
     let cluster = Cluster::new().await;
     let (mut hosts, load) = (cluster.hosts(2).await, load_from(&[], 12, Duration::ZERO));

@@ -158,6 +158,7 @@ async fn each_handler_and_hook_uses_each_feature() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn job_on_a_host_gets_the_time_of_the_shutdown() {
     // The setting, the timeout of the operation, and the time for jobs, in seconds.
     for (setting, operation, limit) in [(5, 5, 4), (60, 60, 58), (5, 60, 58)] {

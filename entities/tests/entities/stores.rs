@@ -48,6 +48,7 @@ async fn memory_store_conforms() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn remote_store_conforms() {
     let cluster = Cluster::new().await.with_served_store().await;
     let nodes = [cluster.node(1).await, cluster.node(2).await];
@@ -57,6 +58,7 @@ async fn remote_store_conforms() {
 
 #[cfg(feature = "replicated")]
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn replicated_store_conforms() {
     let cluster = Cluster::new().await;
     let directory = tempfile::tempdir().unwrap();

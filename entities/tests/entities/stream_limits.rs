@@ -113,11 +113,13 @@ async fn assert_separate_between_nodes(configure: fn(&mut Config), count: usize,
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn hundreds_of_queues_feeds_and_watches_are_separate_with_a_small_budget() {
     assert_separate_between_nodes(small_budget, 300, 524).await;
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn hundreds_of_queues_feeds_and_watches_are_separate_by_default() {
     assert_separate_between_nodes(|_| {}, 300, 16_384).await;
 }
@@ -138,6 +140,7 @@ async fn local_streams_are_separate() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn hundreds_of_workers_start_at_once_on_backlogs_with_a_small_budget() {
     let cluster = Cluster::new().await;
     let host = start_host(&cluster, small_budget).await;

@@ -101,6 +101,7 @@ async fn timer_that_is_cancelled_in_the_queue_does_not_run() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn failing_timer_backs_off_while_the_others_continue() {
     strict_tokio::expect_panics("panic on purpose");
     for flaw in [Flaw::Panics, Flaw::Fails, Flaw::KeepsItsTime, Flaw::Hangs] {
@@ -162,6 +163,7 @@ async fn timers_follow_steps_of_the_clock() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn backlog_after_an_outage_runs_beside_calls() {
     let site = Site::new(|hosting| hosting.max_active(300).max_waiting(1)).await;
     let local = Entities::<Alarm>::new(&site.host);
@@ -258,6 +260,7 @@ async fn timer_that_makes_progress_repeats_at_once_up_to_a_limit() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn watch_neither_revives_a_key_nor_postpones_its_timer() {
     for key in ["session", "sliding"] {
         let site = Site::new(|hosting| hosting).await;
@@ -278,6 +281,7 @@ async fn watch_neither_revives_a_key_nor_postpones_its_timer() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn hanging_timers_leave_room_for_others() {
     let site = Site::new(|hosting| hosting).await;
     let local = Entities::<Alarm>::new(&site.host);

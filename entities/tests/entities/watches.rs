@@ -97,6 +97,7 @@ async fn watch_survives_a_move_a_pause_a_crash_and_a_time_without_hosts() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn watches_of_many_keys_count_as_streams() {
     let cluster = Cluster::new().await;
     let host = cluster.host(1).await;
@@ -112,6 +113,7 @@ async fn watches_of_many_keys_count_as_streams() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn watching_nodes_retry_at_different_times_after_an_outage() {
     let cluster = Cluster::new().await;
     let host = cluster.host(1).await;

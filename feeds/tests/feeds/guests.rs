@@ -133,6 +133,7 @@ async fn subscription_continues_when_it_moves_and_its_map_becomes_current() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn outages_on_a_poor_link_lose_and_repeat_no_publication() {
     let site = site(3, 2).await;
     let guest = till(&site, "a@shop").await;

@@ -25,7 +25,7 @@ fn random_path(rng: &mut fastrand::Rng, segments: &[&str]) -> String {
 }
 
 #[tokio::test(start_paused = true)]
-#[ignore = "needs mosquitto and its clients; `.ci/long` runs it"]
+#[ignore = "needs mosquitto and its clients"]
 async fn patterns_match_the_same_keys_as_in_mosquitto() {
     let directory = tempfile::tempdir().unwrap();
     let (socket, config) = (directory.path().join("socket"), directory.path().join("config"));

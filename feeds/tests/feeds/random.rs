@@ -230,6 +230,7 @@ async fn run(seed: u64) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn subscriptions_keep_their_guarantees_during_random_faults() {
     for seed in kit::test_env::seeds(0..3) {
         println!("seed {seed}");

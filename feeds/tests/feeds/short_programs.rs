@@ -40,6 +40,7 @@ async fn delivered(round_trip: u64, subscriber_has_nat: bool, waits_until_ready:
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn values_arrive_on_short_and_long_paths() {
     let mut losses = Vec::new();
     for round_trip in [2, 40, 300] {

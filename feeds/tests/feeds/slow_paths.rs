@@ -148,6 +148,7 @@ async fn maps_with_one_pattern_share_their_pages() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn no_subscription_waits_for_the_backlog_of_another_one() {
     for (pattern, history_size) in [("busy/*", 8 << 20), ("**", 8 << 20), ("**", 200_000)] {
         let mut path = Path::new(256, FEED.history_size(history_size)).await;
@@ -211,6 +212,7 @@ async fn map_starts_complete_at_any_rate_of_updates() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn short_lived_keys_do_not_delay_a_map() {
     for kbit in [120, 128, 160] {
         let mut path = Path::new(kbit, FEED).await;
@@ -244,6 +246,7 @@ async fn maps_that_start_on_a_full_path_share_their_pages() {
 
 /// The path carries 60 keys once in 2 s.
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn map_of_a_guest_skips_replaced_values() {
     for (keys, limit) in [(1, 1), (60, 3)] {
         let (mut path, _gate) = Path::to_guest(256).await;

@@ -26,7 +26,7 @@ fn list<T, L: FromIterator<T>>(random: &mut fastrand::Rng, from_bits: fn(u64) ->
 }
 
 #[test]
-#[cfg_attr(not(feature = "_slow-tests"), ignore = "slow")]
+#[ignore = "slow"]
 fn lists_have_the_bytes_of_bincode_and_accept_the_same_bodies() {
     let mut accepted = 0;
     for seed in 0..300 {

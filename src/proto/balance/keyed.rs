@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    #[cfg_attr(not(feature = "_slow-tests"), ignore = "slow")]
+    #[ignore = "slow"]
     fn members_have_equal_shares_and_only_the_keys_of_a_leaving_one_move() {
         const KEYS: usize = 100_000;
         for count in [3, 10, 100] {

@@ -102,7 +102,7 @@ fn run_callers(callers: u64, latencies: [u64; 3]) -> ([usize; 3], usize) {
 }
 
 #[test]
-#[cfg_attr(not(feature = "_slow-tests"), ignore = "slow")]
+#[ignore = "slow"]
 fn equal_members_get_similar_shares_despite_a_lead() {
     for callers in [1, 2, 3, 4, 5, 6, 8, 9, 10, 16, 64] {
         for latency in [100, 1000, 1051] {

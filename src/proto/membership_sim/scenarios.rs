@@ -63,7 +63,7 @@ fn cluster_without_faults_has_no_suspicions() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "_slow-tests"), ignore = "slow")]
+#[ignore = "slow"]
 fn idle_members_of_a_large_cluster_open_no_connections() {
     let mut sim = cluster(1, 200);
     sim.clear_report();
@@ -95,7 +95,7 @@ fn few_survivors_of_a_large_cluster_declare_the_others_dead() {
 
 /// All nodes declare a crashed node dead within the time that follows from the parameters, and no other node.
 #[test]
-#[cfg_attr(not(feature = "_slow-tests"), ignore = "slow")]
+#[ignore = "slow"]
 fn all_members_declare_a_crashed_node_dead_in_time() {
     for (nodes, seeds) in [(3, 8), (10, 8), (100, 3)] {
         for seed in 0..seeds {
@@ -286,7 +286,7 @@ fn hundred_nodes_join_at_once_through_one_seed_node() {
 
 /// A quarter, or a third, of all nodes crash together: exactly these are removed.
 #[test]
-#[cfg_attr(not(feature = "_slow-tests"), ignore = "slow")]
+#[ignore = "slow"]
 fn only_crashed_nodes_die_when_many_crash_together() {
     for (seed, share) in [(1, 4), (2, 3)] {
         let mut sim = cluster(seed, 60);
@@ -300,7 +300,7 @@ fn only_crashed_nodes_die_when_many_crash_together() {
 /// A node that receives nothing for 20 s in every 40 s dies and returns, and no other node dies. After the last fault
 /// it returns as soon as any other.
 #[test]
-#[cfg_attr(not(feature = "_slow-tests"), ignore = "slow")]
+#[ignore = "slow"]
 fn flapping_node_causes_no_other_deaths() {
     let mut sim = cluster(6, 50);
     for _ in 0..6 {
@@ -316,7 +316,7 @@ fn flapping_node_causes_no_other_deaths() {
 
 /// A node that loses most of its incoming or outgoing packets causes no death of other nodes.
 #[test]
-#[cfg_attr(not(feature = "_slow-tests"), ignore = "slow")]
+#[ignore = "slow"]
 fn node_with_heavy_packet_loss_causes_no_other_deaths() {
     for (seed, is_ingress) in [(1, true), (2, false)] {
         let mut sim = cluster(seed, 30);
@@ -334,7 +334,7 @@ fn node_with_heavy_packet_loss_causes_no_other_deaths() {
 
 /// With packet loss everywhere, suspicions are as rare as the probabilities predict, and no node dies.
 #[test]
-#[cfg_attr(not(feature = "_slow-tests"), ignore = "slow")]
+#[ignore = "slow"]
 fn packet_loss_on_all_nodes_causes_no_deaths() {
     for loss in [0.01, 0.05, 0.10, 0.25, 0.50] {
         let mut sim = cluster(9, 20);
@@ -357,7 +357,7 @@ fn packet_loss_on_all_nodes_causes_no_deaths() {
 
 /// Nodes whose network is blocked declare others dead. With Lifeguard they first raise their own health score.
 #[test]
-#[cfg_attr(not(feature = "_slow-tests"), ignore = "slow")]
+#[ignore = "slow"]
 fn lifeguard_reduces_false_positives_of_blocked_nodes() {
     let run = |tuning: Tuning| {
         let mut sim = cluster_with(8, 64, tuning);
@@ -374,7 +374,7 @@ fn lifeguard_reduces_false_positives_of_blocked_nodes() {
 
 /// Nodes that pause for less than a suspicion are suspected, but not declared dead.
 #[test]
-#[cfg_attr(not(feature = "_slow-tests"), ignore = "slow")]
+#[ignore = "slow"]
 fn pause_shorter_than_a_suspicion_causes_no_deaths() {
     let mut sim = cluster(8, 64);
     for _ in 0..10 {
@@ -387,7 +387,7 @@ fn pause_shorter_than_a_suspicion_causes_no_deaths() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "_slow-tests"), ignore = "slow")]
+#[ignore = "slow"]
 fn slow_nodes_cause_no_deaths_of_others() {
     let mut sim = cluster(8, 100);
     (0..8).for_each(|node| sim.slow(node, Duration::from_millis(150)));
@@ -403,7 +403,7 @@ fn slow_nodes_cause_no_deaths_of_others() {
 
 /// During constant joins, crashes and leaves the table holds no more entries than there are names.
 #[test]
-#[cfg_attr(not(feature = "_slow-tests"), ignore = "slow")]
+#[ignore = "slow"]
 fn member_table_stays_bounded_during_churn() {
     let mut sim = empty(5, 60, Tuning::default());
     sim.start(40);
@@ -544,7 +544,7 @@ fn outdated_update_does_not_revive_a_dead_member() {
 
 /// An interrupted sync leaves a consistent state, and the next one completes it.
 #[test]
-#[cfg_attr(not(feature = "_slow-tests"), ignore = "slow")]
+#[ignore = "slow"]
 fn interrupted_sync_is_completed_by_the_next_one() {
     for millis in [2, 3, 4, 5, 6, 8] {
         let mut sim = empty(millis, 101, Tuning::default());

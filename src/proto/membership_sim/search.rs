@@ -61,7 +61,7 @@ fn search<T>(seeds: Range<u64>, run: impl Fn(u64) -> T + RefUnwindSafe) -> Vec<T
 
 /// Random faults violate no rule, and afterwards the members agree.
 #[test]
-#[cfg_attr(not(feature = "_slow-tests"), ignore = "slow")]
+#[ignore = "slow"]
 fn random_faults_violate_no_membership_rule() {
     let results = search(seeds(SEEDS), run);
     let mut all = Faults::default();
@@ -165,7 +165,7 @@ fn members_agree_within_15_s_after_repeated_partitions() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "_slow-tests"), ignore = "slow")]
+#[ignore = "slow"]
 fn members_of_a_large_cluster_agree_within_15_s_after_repeated_partitions() {
     search_partitions(&Config::default(), HEAL_TIMEOUT, 0..2, true);
 }

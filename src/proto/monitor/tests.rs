@@ -558,7 +558,7 @@ fn unexpected_monitor_frames_are_ignored() {
 
 /// Monitors of many generations use no memory after their end.
 #[test]
-#[cfg_attr(not(feature = "_slow-tests"), ignore = "slow")]
+#[ignore = "slow"]
 fn monitors_of_many_dead_generations_use_no_memory() {
     const MANY: u64 = 20_000;
     let mut harness = Harness::new();

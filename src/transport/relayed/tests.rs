@@ -103,7 +103,7 @@ async fn send(from: &Connection, to: &Connection, len: usize) {
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg_attr(not(feature = "_slow-tests"), ignore = "slow")]
+#[ignore = "slow"]
 async fn relayed_connection_transfers_data_at_any_mtu() {
     for (mtu, loss) in [(1200, 0.0), (1232, 0.0), (1472, 0.0), (1472, 0.01)] {
         let network = Network::new(1);
@@ -162,7 +162,7 @@ async fn part_of_a_lost_packet_does_not_corrupt_a_later_packet_with_its_number()
 
 /// The first relay disappears without a notification.
 #[tokio::test(start_paused = true)]
-#[cfg_attr(not(feature = "_slow-tests"), ignore = "slow")]
+#[ignore = "slow"]
 async fn relayed_connection_survives_the_loss_of_a_relay() {
     let network = Network::new(1);
     network.set_conditions(Conditions::default().latency(Duration::from_millis(20)));
@@ -219,7 +219,7 @@ async fn late_acknowledgement_does_not_count_as_recent() {
 
 /// The round trip exceeds the least time of [`Grade::Failed`], but acknowledgements arrive all the time during a transfer.
 #[tokio::test(start_paused = true)]
-#[cfg_attr(not(feature = "_slow-tests"), ignore = "slow")]
+#[ignore = "slow"]
 async fn transfer_on_a_slow_path_uses_one_relay() {
     const SIZE: usize = 4 << 20;
     let network = Network::new(1);
@@ -269,7 +269,7 @@ async fn transfer_times(mtu: usize) -> [Duration; 2] {
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg_attr(not(feature = "_slow-tests"), ignore = "slow")]
+#[ignore = "slow"]
 async fn relayed_connection_is_almost_as_fast_as_a_direct_one() {
     for (mtu, share) in [(1472, 0.9), (1232, 0.9)] {
         let [direct, relayed] = transfer_times(mtu).await;

@@ -194,7 +194,7 @@ fn facts(value: &Value, path: &str) -> BTreeSet<String> {
 
 /// The document also has the events of outages, which the other tests do not cause.
 #[test]
-#[ignore = "run tests/compat/check.sh"]
+#[ignore = "needs the previous release"]
 fn document_keeps_its_routes_and_schemas() {
     let cluster = Cluster::new();
     assert_kept(|build| {
@@ -207,7 +207,7 @@ fn document_keeps_its_routes_and_schemas() {
 }
 
 #[test]
-#[ignore = "run tests/compat/check.sh"]
+#[ignore = "needs the previous release"]
 fn javascript_module_keeps_its_exports() {
     let cluster = Cluster::new();
     assert_kept(|build| {

@@ -221,7 +221,7 @@ fn killed_member_is_declared_dead(one: Build, other: Build) {
 
 /// Without the closed port, the suspicion would take 3 s, after a failed probe of 1 s.
 #[test]
-#[ignore = "run tests/compat/check.sh"]
+#[ignore = "needs the previous release"]
 fn closed_port_of_a_released_node_shortens_its_detection() {
     let cluster = Cluster::new();
     let watcher = cluster.start(Build::Current, "watcher", "detect-failures");
@@ -247,7 +247,7 @@ fn killed_node_is_reached_after_its_restart(one: Build, other: Build) {
 }
 
 #[test]
-#[ignore = "run tests/compat/check.sh"]
+#[ignore = "needs the previous release"]
 fn released_node_accepts_a_name_with_a_trailing_dot() {
     let cluster = Cluster::new();
     let seed = cluster.start(Build::Released, "seed", "");

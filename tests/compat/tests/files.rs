@@ -23,7 +23,7 @@ const VOTER_OPTIONS: &str = "votes=votes bind=127.0.0.1:0";
 const KINDS_WITH_MESSAGES: [&str; 2] = ["distribute.queues", "compat.sender"];
 
 #[test]
-#[ignore = "run tests/compat/check.sh"]
+#[ignore = "needs PostgreSQL"]
 fn files_of_all_releases_open() {
     for (version, files) in releases::saved(FILES) {
         println!("-- files of {version:?}");
@@ -35,7 +35,7 @@ fn files_of_all_releases_open() {
 
 /// `tests/compat/check.sh save-files` keeps the files.
 #[test]
-#[ignore = "run tests/compat/check.sh"]
+#[ignore = "needs the previous release"]
 fn new_files_of_the_release_open() {
     let cluster = Cluster::new();
     write(&cluster);

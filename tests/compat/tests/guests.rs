@@ -84,7 +84,7 @@ async fn failure(node: Node) -> ConnectError {
 }
 
 #[tokio::test]
-#[ignore = "run tests/compat/check.sh"]
+#[ignore = "needs the previous release"]
 async fn released_member_rejects_a_guest() {
     let cluster = Cluster::new();
     let cookie = Cookie::load(cluster.path().join("cookie")).unwrap();
@@ -120,7 +120,7 @@ async fn released_member_rejects_a_guest() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "run tests/compat/check.sh"]
+#[ignore = "needs the previous release"]
 async fn released_member_reaches_a_guest_that_moves_and_restarts_in_1970() {
     /// Returns the name of the gate that has called the guest.
     const REACH: Method<(), Option<NodeName>> = Method::new("reach");
@@ -171,7 +171,7 @@ async fn released_member_reaches_a_guest_that_moves_and_restarts_in_1970() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "run tests/compat/check.sh"]
+#[ignore = "needs the previous release"]
 async fn impaired_gate_keeps_a_released_guest_and_loses_a_new_one_to_a_released_gate() {
     #[derive(Clone, Default)]
     struct Later(Arc<OnceLock<Seed>>);

@@ -22,13 +22,13 @@ macro_rules! in_both_orders {
             use crate::harness::Build::{Current, Released};
 
             #[test]
-            #[ignore = "run tests/compat/check.sh"]
+            #[ignore = "needs the previous release"]
             fn released_first() {
                 super::$test(Released, Current);
             }
 
             #[test]
-            #[ignore = "run tests/compat/check.sh"]
+            #[ignore = "needs the previous release"]
             fn current_first() {
                 super::$test(Current, Released);
             }
@@ -116,7 +116,7 @@ impl Cluster {
         output_of(self.command(build, "distribute").args(arguments.split(' ')));
     }
 
-    /// Starts a node with the options of `tests/compat/node/lib.rs`. A name without a host gets a free port on loopback.
+    /// Starts a node with the options of `tests/compat/node/main.rs`. A name without a host gets a free port on loopback.
     pub(crate) fn spawn(&self, build: Build, name: &str, options: &str) -> Process {
         self.spawn_with(self.command(build, "compat-node"), build, name, options)
     }

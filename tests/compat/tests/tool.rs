@@ -156,7 +156,7 @@ fn shape(value: &Value, path: &str) -> BTreeSet<String> {
 }
 
 #[test]
-#[ignore = "run tests/compat/check.sh"]
+#[ignore = "needs the previous release"]
 fn json_of_the_tool_keeps_its_fields() {
     let cluster = Cluster::new();
     let (a, _b) = start(&cluster, Build::Released);
@@ -171,7 +171,7 @@ fn json_of_the_tool_keeps_its_fields() {
 }
 
 #[test]
-#[ignore = "run tests/compat/check.sh"]
+#[ignore = "needs the previous release"]
 fn tool_keeps_its_commands_and_flags() {
     let cluster = Cluster::new();
     // The completions for fish have a line for each command and for each flag of a command.
@@ -187,7 +187,7 @@ fn tool_keeps_its_commands_and_flags() {
 }
 
 #[test]
-#[ignore = "run tests/compat/check.sh"]
+#[ignore = "needs the previous release"]
 fn metrics_keep_their_names() {
     let cluster = Cluster::new();
     assert_kept(|build| shape(&cluster.start(build, "a", "").run("metrics"), ""));

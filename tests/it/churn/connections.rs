@@ -144,6 +144,7 @@ async fn only_gradually_disconnected_node_is_declared_dead() {
 
 /// The node that dies is the seed of all others.
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn only_crashed_node_is_declared_dead_under_packet_loss() {
     let world = World::new(152);
     world.network.set_conditions(lossy());
@@ -172,6 +173,7 @@ async fn send_forever(remote: distribute::Address<u64>, session_ends: Arc<Atomic
 /// The number of tasks stays bounded, the other nodes register names as fast as usual, up and down events alternate,
 /// and no member is declared dead. Afterwards, all nodes agree.
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn flapping_connection_does_not_affect_other_nodes() {
     const FLAPS: u64 = 250;
     const MAX_REGISTRATION_TIME: Duration = Duration::from_secs(2);

@@ -6,6 +6,7 @@ use std::net::SocketAddr;
 use super::*;
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn session_survives_a_cut_in_each_direction_for_each_role() {
     for (seed, directions) in seeds(10..11).flat_map(|seed| CUTS.map(|directions| (seed, directions))) {
         for outbound_only in [None, Some(2), Some(3)] {
@@ -350,6 +351,7 @@ async fn laptop_reaches_all_servers_through_the_only_one_that_it_can_dial() {
 
 /// Few members of a large cluster are connected to both nodes.
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn pairs_of_a_large_cluster_find_relays() {
     let world = world(35);
     for host in 3..=8 {

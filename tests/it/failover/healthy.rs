@@ -27,6 +27,7 @@ fn take(counts: &[AtomicUsize; 3]) -> [usize; 3] {
 
 /// Six workers are busy for 80 % of the time.
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn calls_of_their_usual_duration_are_not_hedged() {
     for work in [2000, 2400, 2600, 3000] {
         let cluster = Cluster::start(3, 1).await;
@@ -105,6 +106,7 @@ async fn limit_of_the_caller_ejects_no_replica() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn idempotent_calls_find_the_few_replicas_that_live() {
     for is_connected in [false, true] {
         let mut cluster = Cluster::start(if is_connected { 15 } else { 50 }, is_connected.into()).await;

@@ -38,7 +38,7 @@ async fn failures_before_a_short_session_do_not_delay_the_next_one() {
     within(secs(1), until("it is back", || guest.stats().events.sessions_started == 2)).await;
 }
 
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 #[tokio::test(start_paused = true)]
 async fn first_valid_guest_passes_throttled_strangers_at_its_address() {
     let site = Site::start(1, 1).await;

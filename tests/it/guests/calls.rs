@@ -145,8 +145,9 @@ async fn each_guest_has_sixteen_handlers_and_sixteen_streams() {
     within(secs(4), running.closed()).await;
 }
 
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn flood_and_expired_neighbours_do_not_disturb_a_guest() {
     let site = Site::start(3, 1).await;
     serve(site.gates[0].node());

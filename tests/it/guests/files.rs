@@ -100,7 +100,7 @@ fn damaged_list_is_refused_with_its_cause() {
     }
 }
 
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 #[test]
 fn damaged_credential_is_refused_or_has_the_same_permissions() {
     let text = fixture("pump.guest").into_bytes();

@@ -30,7 +30,7 @@ async fn check_reached(site: &Site, guest: &Node) {
     assert_eq!(call.timeout(secs(30)).await, Ok(gate.node().name().clone()));
 }
 
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 #[tokio::test(start_paused = true)]
 async fn member_reaches_a_guest_after_a_new_address_a_lost_gate_and_restarts_in_1970() {
     let site = fleet().await;
@@ -54,7 +54,7 @@ async fn member_reaches_a_guest_after_a_new_address_a_lost_gate_and_restarts_in_
     }
 }
 
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 #[tokio::test(start_paused = true)]
 async fn stale_session_ends_and_a_copied_credential_is_logged() {
     let (log, _guard) = Log::capture(tracing::Level::WARN);
@@ -100,7 +100,7 @@ async fn dropped_gate_stops_and_frees_its_port() {
     within(secs(5), guest.ready()).await.unwrap();
 }
 
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 #[tokio::test(start_paused = true)]
 async fn guest_works_on_a_poor_link_and_returns_after_an_outage() {
     let site = Site::start(1, 1).await;
@@ -120,7 +120,7 @@ async fn guest_works_on_a_poor_link_and_returns_after_an_outage() {
     }
 }
 
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 #[tokio::test(start_paused = true)]
 async fn tunnel_is_used_only_without_udp_and_ends_with_a_revocation() {
     let mut site = Site::start(1, 0).await;
@@ -152,7 +152,7 @@ async fn tunnel_is_used_only_without_udp_and_ends_with_a_revocation() {
     assert!(gate.stats().refusals["revoked"] <= 12, "{:?}", gate.stats());
 }
 
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 #[tokio::test(start_paused = true)]
 async fn idle_guest_takes_at_most_30_bytes_per_second() {
     const IP_AND_UDP: u64 = 28;

@@ -20,7 +20,8 @@ async fn start(world: &World, host: u8, max_members: usize, seed: Option<&Node>)
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
+#[ignore = "slow"]
 async fn nodes_without_room_are_not_ready_and_get_no_name() {
     let world = World::new(50);
     let first = start(&world, 1, 2, None).await;
@@ -60,7 +61,7 @@ async fn node_without_room_joins_when_a_member_leaves() {
 
 /// The names of the members for which the node has no room would be free in its view.
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn node_whose_limit_is_below_the_size_of_the_cluster_is_not_ready() {
     let world = World::new(52);
     let first = start(&world, 1, 100, None).await;
@@ -78,7 +79,7 @@ async fn node_whose_limit_is_below_the_size_of_the_cluster_is_not_ready() {
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn simultaneous_joiners_do_not_share_the_last_slot() {
     let world = World::new(53);
     let first = start(&world, 1, 2, None).await;

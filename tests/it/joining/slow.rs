@@ -88,11 +88,13 @@ async fn assert_joins_as_fast_as_one_copy(path: &Conditions, names: usize) {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn node_on_narrow_path_joins_as_fast_as_one_copy() {
     assert_joins_as_fast_as_one_copy(&narrow(), 1000).await;
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn node_on_lossy_path_joins_as_fast_as_one_copy() {
     assert_joins_as_fast_as_one_copy(&lossy(), 2000).await;
 }

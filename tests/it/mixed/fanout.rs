@@ -251,6 +251,7 @@ async fn compare_with_one_node(seed: u64) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn remote_members_receive_the_same_as_local_ones() {
     for_each_seed(0..15, compare_with_one_node);
 }
@@ -350,6 +351,7 @@ async fn account_for_gaps(seed: u64) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn each_missed_broadcast_is_known_to_its_sender_and_its_member() {
     for_each_seed(0..15, account_for_gaps);
 }

@@ -84,7 +84,7 @@ async fn cancelled_send_of_a_large_request_returns_its_memory() {
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn quiet_stream_returns_the_growth_of_its_window() {
     for kind in [Kind::Upload, Kind::Download] {
         let mut traffic = traffic(Config::default()).await;
@@ -125,7 +125,7 @@ async fn unread_large_messages_do_not_block_a_mailbox_that_is_read() {
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn ten_thousand_quiet_streams_leave_room_for_all_other_traffic() {
     let mut traffic = traffic(Config::default()).await;
     complete(&mut traffic, 5000, plan(Kind::Pipe, Reader::Quiet, 8, 1)).await;
@@ -178,7 +178,7 @@ async fn limit_of_streams_follows_changed_limits_of_handlers_unless_it_is_set() 
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn streams_beyond_the_memory_budget_are_overloaded() {
     let smallest = |config: &mut Config| {
         config.memory_budget = Some(52 * MIB);

@@ -235,6 +235,7 @@ fn mixed_traffic_makes_progress_and_returns_its_memory() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn mixed_traffic_passes_through_a_tunnel() {
     for_each_seed(0..12, |seed| run(seed, true));
 }

@@ -75,6 +75,7 @@ async fn streams_share_a_path() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn thousand_streams_share_a_path() {
     assert_fair(10, 20, 16, &[(500, Kind::Upload, KIB), (500, Kind::Download, 4 * KIB)]).await;
 }
@@ -87,6 +88,7 @@ async fn windows_of_uploads_grow_beside_other_transfers() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn mailboxes_share_a_path() {
     assert_fair(10, 20, 16, &[(10, Kind::Message, KIB), (10, Kind::Message, 32 * KIB), (20, Kind::Download, KIB)])
         .await;
@@ -99,11 +101,13 @@ async fn calls_share_a_path() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn large_calls_of_different_sizes_share_a_path() {
     different_sizes_share_a_path(Kind::Request).await;
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn large_messages_of_different_sizes_share_a_path() {
     different_sizes_share_a_path(Kind::Message).await;
 }
@@ -120,6 +124,7 @@ async fn different_sizes_share_a_path(kind: Kind) {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn large_calls_get_their_share_with_a_small_memory_budget() {
     let mut config = Config::default();
     config.memory_budget = Some(128 * 1024 * KIB);
@@ -152,6 +157,7 @@ async fn transfers_share_slow_and_fast_paths() {
 
 /// Each peer may have an eighth of the budget in incomplete frames.
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn many_peers_share_the_memory_for_incomplete_frames() {
     let (log, _guard) = kit::log::Log::capture(tracing::Level::DEBUG);
     send_from_many_peers(&[(4, Kind::Request, 70 * KIB), (4, Kind::Download, 70 * KIB)]).await;
@@ -167,6 +173,7 @@ async fn many_peers_share_the_memory_for_incomplete_frames() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn frames_on_shared_streams_end_while_many_peers_exhaust_their_budget() {
     let batches = |size| [(7, Kind::Message, size), (1, Kind::Request, size)];
     send_from_many_peers(&batches(60 * KIB)).await;
@@ -189,6 +196,7 @@ async fn frames_on_shared_streams_end_while_many_peers_exhaust_their_budget() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn large_frames_on_shared_streams_pause_between_small_ones() {
     let mut config = Config::default();
     config.quic.message_streams = 4;

@@ -36,7 +36,7 @@ fn value(number: usize, size: usize) -> Bytes {
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn empty_mailbox_accepts_a_message_of_any_size() {
     let mut traffic = traffic().await;
     for kind in [Kind::Broadcast, Kind::TrySend] {

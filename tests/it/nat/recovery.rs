@@ -11,7 +11,7 @@ async fn reach(from: &Node, to: &Node) {
 
 /// The relay has no seeds, so the other nodes must find it again.
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn nodes_reach_each_other_soon_after_restart_of_only_relay() {
     let config = Config::wan();
     for (seed, downtime) in seeds(530..534).flat_map(|seed| [(seed, secs(1)), (seed, secs(100 + seed % 4 * 5))]) {
@@ -49,7 +49,8 @@ async fn node_finds_restarted_relay_that_is_no_seed() {
 
 /// The relay connections of the first contact are closed by then.
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
+#[ignore = "slow"]
 async fn session_continues_through_relay_when_punched_path_breaks() {
     let (home, office) = (ip(HOME), ip(OFFICE));
     for cuts in [&[(home, office), (office, home)][..], &[(home, office)], &[(office, home)]] {
@@ -69,7 +70,7 @@ async fn session_continues_through_relay_when_punched_path_breaks() {
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn messages_stay_complete_and_ordered_when_punched_path_breaks() {
     const COUNT: u64 = 3000;
     for seed in seeds(536..538) {
@@ -94,7 +95,7 @@ async fn messages_stay_complete_and_ordered_when_punched_path_breaks() {
 
 /// Without a relay that works, the direct connection is the only one that the nodes can have.
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn punched_connection_is_kept_after_short_outage() {
     for has_relays in [true, false] {
         let world = World::new(539);

@@ -26,7 +26,7 @@ async fn published<W: Message, R: Message>(nodes: &[Node], value: &W) -> Vec<R> 
 
 /// With its shape, the longest value exceeds a datagram.
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn forwarded_value_of_any_size_is_read_by_name() {
     #[derive(Debug, serde::Serialize, serde::Deserialize, Message)]
     #[message(tag = "price")]

@@ -68,7 +68,7 @@ async fn versions_are_read_alone() {
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn versions_are_read_within_containers() {
     assert_versions!(
         order => Ok::<_, String>(order()),

@@ -18,7 +18,7 @@ use super::random::strategy;
 const WINDOW: Duration = secs(86_400);
 
 #[tokio::test(start_paused = true)]
-#[ignore = "needs Erlang; run `.ci/long supervisors`"]
+#[ignore = "needs Erlang"]
 async fn random_trees_start_and_stop_as_in_erlang() {
     let mut runs = Vec::new();
     let mut terms = String::new();

@@ -128,7 +128,7 @@ async fn stop_before_the_first_start_runs_no_hooks() {
     test.expect_only("").await;
 }
 
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 #[tokio::test(start_paused = true)]
 async fn many_children_start_in_order_and_stop_in_reverse() {
     let test = Fixture::new().await;

@@ -40,7 +40,7 @@ async fn connect_with_both(roots: &str, a: &Signed, [one, two]: [&str; 2], b: &S
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn any_list_of_the_authority_revokes() {
     let root = Ca::root("root");
     let (roots, below) = (root.root_pem(), root.below("below", |_| {}));
@@ -58,7 +58,7 @@ async fn any_list_of_the_authority_revokes() {
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn only_a_newer_list_ends_a_hold() {
     let ca = Ca::root("root");
     let (roots, a, b) = (ca.root_pem(), sign(&ca, "a", 1), sign(&ca, "b", 2));
@@ -96,7 +96,7 @@ async fn list_applies_whatever_its_distribution_point() {
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn authorities_with_one_name_have_separate_lists() {
     let root = Ca::root("root");
     let (one, two) = (Ca::root("same"), Ca::root("same"));
@@ -113,7 +113,7 @@ async fn authorities_with_one_name_have_separate_lists() {
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn revoked_intermediate_is_rejected_even_among_the_authorities() {
     let root = Ca::root("root");
     let middle = root.below("middle", |params| params.serial_number = Some(u64::MAX.into()));
@@ -131,7 +131,7 @@ async fn revoked_intermediate_is_rejected_even_among_the_authorities() {
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn concatenated_lists_apply_in_every_saved_form() {
     let (ca, other) = (Ca::root("root"), Ca::root("other"));
     let (roots, a) = (ca.root_pem() + &other.root_pem(), sign(&ca, "a", 1));

@@ -53,7 +53,7 @@ async fn channels_lead_only_to_members_that_the_server_has_authenticated() {
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn channel_closes_when_the_server_has_lost_its_member() {
     let site = Site::new(2).await;
     let [server, member] = &site.members[..] else { unreachable!() };
@@ -102,7 +102,7 @@ async fn invalid_settings_fail_the_start() {
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn near_server_that_rejects_a_node_does_not_hide_a_distant_one() {
     for urls in [&[URL][..], &["ws://10.0.0.1", "ws://10.0.0.2"]] {
         let mut config = Config::wan();

@@ -10,7 +10,7 @@ use tokio::time::sleep;
 use super::{Calls, DOUBLE, OFFICE, Site, URL, call_both_ways, is_tunnelled, route};
 
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn broken_tunnel_continues_on_the_other_server() {
     let site = Site::new(4).await;
     let node = site.join(OFFICE).await;
@@ -27,7 +27,8 @@ async fn broken_tunnel_continues_on_the_other_server() {
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
+#[ignore = "slow"]
 async fn transfers_survive_broken_tunnels() {
     let site = Site::new(4).await;
     let node = site.join(OFFICE).await;
@@ -49,7 +50,7 @@ async fn transfers_survive_broken_tunnels() {
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn server_that_is_killed_frozen_or_stopped_is_replaced() {
     for (fault, limit) in [("kill", 1000), ("freeze", 4500), ("stop", 1000)] {
         let site = Site::new(4).await;
@@ -66,7 +67,8 @@ async fn server_that_is_killed_frozen_or_stopped_is_replaced() {
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
+#[ignore = "slow"]
 async fn connections_move_between_udp_and_the_tunnel() {
     let site = Site::new(4).await;
     let node = site.join(OFFICE).await;
@@ -86,7 +88,7 @@ async fn connections_move_between_udp_and_the_tunnel() {
 
 /// The node has nothing to send, and its probes are rare.
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn idle_node_is_reached_when_udp_fails_in_one_direction() {
     for (from, to) in [(OFFICE, 3), (3, OFFICE)] {
         let site = Site::with(1, 3, |builder| builder.config(Config::wan())).await;
@@ -103,7 +105,7 @@ async fn idle_node_is_reached_when_udp_fails_in_one_direction() {
 
 /// A laptop leaves the office, where its proxy is.
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn sessions_move_to_udp_when_the_tunnel_is_lost_for_good() {
     let site = Site::new(3).await;
     let node = site.join(OFFICE).await;
@@ -132,7 +134,8 @@ async fn connection_adapts_to_a_narrower_way() {
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
+#[ignore = "slow"]
 async fn dial_survives_a_change_of_the_way_at_any_time() {
     for delay in (0..240).step_by(15) {
         for has_udp in [false, true] {
@@ -155,7 +158,7 @@ async fn dial_survives_a_change_of_the_way_at_any_time() {
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn node_rejoins_after_a_long_outage() {
     for outage in [15, 600] {
         let site = Site::new(3).await;
@@ -170,7 +173,8 @@ async fn node_rejoins_after_a_long_outage() {
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
+#[ignore = "slow"]
 async fn random_faults_cost_no_call() {
     for seed in kit::test_env::seeds(0..3) {
         println!("seed {seed}");
@@ -193,7 +197,8 @@ async fn random_faults_cost_no_call() {
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
+#[ignore = "slow"]
 async fn server_is_left_only_if_it_has_lost_most_members() {
     for (lost, is_left) in [(&[ip(3), ip(4)][..], false), (&[ip(2), ip(3), ip(4)], true)] {
         let site = Site::new(4).await;

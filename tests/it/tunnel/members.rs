@@ -37,7 +37,7 @@ async fn names_groups_and_the_leave_pass_through_a_tunnel() {
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn nodes_that_accept_no_connections_reach_each_other() {
     let site = Site::new(4).await;
     let node = site.join(OFFICE).await;
@@ -54,7 +54,7 @@ async fn nodes_that_accept_no_connections_reach_each_other() {
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn hidden_node_uses_only_the_tunnel() {
     let site = Site::new(3).await;
     let tool = site.world.builder("tool", OFFICE).hidden().tunnel(URL).start().await.unwrap();
@@ -68,7 +68,7 @@ async fn hidden_node_uses_only_the_tunnel() {
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn member_is_reached_after_a_restart_at_a_new_address() {
     for has_udp in [false, true] {
         let site = Site::new(2).await;
@@ -101,7 +101,8 @@ async fn tunnel_works_with_ipv6() {
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
+#[ignore = "slow"]
 async fn node_reaches_all_members_of_a_large_cluster() {
     let site = Site::new(36).await;
     let node = site.join(OFFICE).await;
@@ -116,7 +117,7 @@ async fn node_reaches_all_members_of_a_large_cluster() {
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn cookie_rotates_under_a_tunnel() {
     let [old, new] = [(); 2].map(|()| Cookie::generate());
     let site = Site::with(1, 3, |builder| builder.cookie(old.clone())).await;
@@ -147,7 +148,7 @@ async fn unusable_urls_are_skipped() {
 }
 
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn node_with_tunnel_only_sends_no_udp() {
     let site = Site::new(3).await;
     let mut config = distribute::Config::default();
@@ -163,7 +164,7 @@ async fn node_with_tunnel_only_sends_no_udp() {
 
 /// The members learn of the node before it is connected to its relays.
 #[tokio::test(start_paused = true)]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn node_is_reached_as_soon_as_it_is_listed() {
     for has_tunnel in [true, false] {
         let site = Site::new(12).await;

@@ -7,6 +7,7 @@ use tokio::time::sleep;
 use super::{OFFICE, Site};
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn download_fills_the_path_but_not_its_buffers() {
     // The path in Mbit/s, milliseconds and as a probability; then the least rate, and the longest median call.
     for (mbit, rtt, loss, least_mbit, longest) in

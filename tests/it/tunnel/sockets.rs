@@ -83,7 +83,7 @@ fn frame(opcode: u8, payload: &[u8]) -> Vec<u8> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn route_of_an_axum_server_carries_large_calls() {
     const ECHO: Method<Bytes, Bytes> = Method::new("echo");
     let cookie = Cookie::generate();
@@ -187,7 +187,7 @@ async fn listener_explains_other_requests_and_ends_with_its_node() {
 }
 
 #[tokio::test]
-#[cfg(feature = "slow")]
+#[cfg(feature = "full")]
 async fn thousand_silent_connections_keep_no_node_out() {
     for is_upgraded in [false, true] {
         let cookie = Cookie::generate();

@@ -91,6 +91,7 @@ async fn run(work: Work, callers: u8, workers: u32, time: Duration, load: f64, j
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn no_work_fails_at_half_of_the_total_capacity() {
     let mut most_failed = 0;
     for work in [Work::Call, Work::Cast, Work::Stream, Work::StreamWithHeader] {
@@ -102,6 +103,7 @@ async fn no_work_fails_at_half_of_the_total_capacity() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn light_work_stays_in_the_zone() {
     let short = [Work::Call, Work::Cast, Work::Stream, Work::StreamWithHeader].map(|work| (work, 100));
     let long = [Work::Call, Work::Cast, Work::Stream].map(|work| (work, 1200));
@@ -111,6 +113,7 @@ async fn light_work_stays_in_the_zone() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn many_callers_with_little_work_each_notice_the_overload() {
     let mut most_failed = 0;
     for work in [Work::Call, Work::Cast, Work::Stream, Work::StreamWithHeader] {

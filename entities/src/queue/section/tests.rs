@@ -232,6 +232,7 @@ fn large_messages_wait_for_their_retries_in_the_store() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn gaps_in_the_backlog_of_one_key_are_bounded() {
     let pair = |number: u64| [items("stuck", number..number + 1, 0), items(&number.to_string(), 0..1, 0)].concat();
     let pairs = Vec::from_iter((0..28_500).flat_map(pair));

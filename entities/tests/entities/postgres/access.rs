@@ -18,7 +18,7 @@ const INDEXES: &str = "
     WHERE schemaname = current_schema()";
 
 #[tokio::test]
-#[ignore = "needs PostgreSQL, which .ci/entities starts"]
+#[ignore = "needs PostgreSQL"]
 async fn timers_and_records_join_the_other_tables_in_a_later_schema() {
     let (first, of_first) = schema("first").await;
     let (second, of_second) = schema("second").await;
@@ -30,7 +30,7 @@ async fn timers_and_records_join_the_other_tables_in_a_later_schema() {
 }
 
 #[tokio::test]
-#[ignore = "needs PostgreSQL, which .ci/entities starts"]
+#[ignore = "needs PostgreSQL"]
 async fn published_tables_and_grants_suffice_with_and_without_the_index_by_kind() {
     let (own, of_own) = schema("own").await;
     timer_survives_a_restart(PostgresStore::connect(&own).await.unwrap()).await;

@@ -36,7 +36,7 @@ async fn count_connections(client: &Client, application: &str) -> usize {
 }
 
 #[tokio::test]
-#[ignore = "needs PostgreSQL, which .ci/entities starts"]
+#[ignore = "needs PostgreSQL"]
 async fn host_works_within_the_connection_limit_of_its_role() {
     for limit in [1, 4] {
         let role = format!("limited_{limit}");
@@ -59,7 +59,7 @@ async fn host_works_within_the_connection_limit_of_its_role() {
 }
 
 #[tokio::test]
-#[ignore = "needs PostgreSQL, which .ci/entities starts"]
+#[ignore = "needs PostgreSQL"]
 async fn silent_connections_are_replaced_within_a_lease() {
     let proxy = Proxy::start(primary_port()).await;
     let store = PostgresStore::connect(&with_ports(&schema("silenced").await.0, &[proxy.port])).await.unwrap();
@@ -75,7 +75,7 @@ async fn silent_connections_are_replaced_within_a_lease() {
 }
 
 #[tokio::test]
-#[ignore = "needs PostgreSQL, which .ci/entities starts"]
+#[ignore = "needs PostgreSQL"]
 async fn connection_that_falls_silent_in_its_handshake_is_replaced() {
     let proxy = Proxy::start(primary_port()).await;
     let store = PostgresStore::connect(&with_ports(&schema("handshake").await.0, &[proxy.port])).await.unwrap();
@@ -90,7 +90,7 @@ async fn connection_that_falls_silent_in_its_handshake_is_replaced() {
 }
 
 #[tokio::test]
-#[ignore = "needs PostgreSQL, which .ci/entities starts"]
+#[ignore = "needs PostgreSQL"]
 async fn server_whose_handshakes_become_slow_is_reached() {
     let proxy = Proxy::start(primary_port()).await;
     let url = format!("{}&connect_timeout=10", with_ports(&schema("waking").await.0, &[proxy.port]));
@@ -100,7 +100,7 @@ async fn server_whose_handshakes_become_slow_is_reached() {
 }
 
 #[tokio::test]
-#[ignore = "needs PostgreSQL, which .ci/entities starts"]
+#[ignore = "needs PostgreSQL"]
 async fn slow_statement_keeps_its_connection() {
     let (url, client) = schema("slow").await;
     let store = PostgresStore::connect(&url).await.unwrap();
@@ -112,7 +112,7 @@ async fn slow_statement_keeps_its_connection() {
 }
 
 #[tokio::test]
-#[ignore = "needs PostgreSQL, which .ci/entities starts"]
+#[ignore = "needs PostgreSQL"]
 async fn hung_host_and_replica_are_skipped() {
     let hung = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let ports = [hung.local_addr().unwrap().port(), standby_port(), primary_port()];
@@ -123,7 +123,7 @@ async fn hung_host_and_replica_are_skipped() {
 }
 
 #[tokio::test]
-#[ignore = "needs PostgreSQL, which .ci/entities starts"]
+#[ignore = "needs PostgreSQL"]
 async fn damaged_row_fails_only_its_key() {
     let (url, client) = schema("damaged").await;
     let (node, logs) = host(PostgresStore::connect(&url).await.unwrap()).await;
@@ -135,7 +135,7 @@ async fn damaged_row_fails_only_its_key() {
 
 /// Each of these commits has a row of its own, so no lock limits their number.
 #[tokio::test]
-#[ignore = "needs PostgreSQL, which .ci/entities starts"]
+#[ignore = "needs PostgreSQL"]
 async fn connections_stay_within_their_limit_while_the_standby_is_away() {
     let (url, client) = schema("away").await;
     let store = async |name: &str| PostgresStore::connect(&format!("{url}&application_name={name}")).await.unwrap();
@@ -165,7 +165,7 @@ async fn connections_stay_within_their_limit_while_the_standby_is_away() {
 }
 
 #[tokio::test]
-#[ignore = "needs PostgreSQL, which .ci/entities starts"]
+#[ignore = "needs PostgreSQL"]
 async fn former_primary_answers_no_load_after_a_save_on_its_successor() {
     let (url, blocker) = schema("former").await;
     let proxy = Proxy::start(primary_port()).await;
@@ -197,7 +197,7 @@ async fn former_primary_answers_no_load_after_a_save_on_its_successor() {
 
 #[cfg(unix)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-#[ignore = "needs PostgreSQL, which .ci/entities starts"]
+#[ignore = "needs PostgreSQL"]
 async fn history_is_linearizable_through_a_crash_silence_and_a_promotion() {
     for lists_both in [false, true] {
         let proxy = Proxy::start(primary_port()).await;
@@ -221,7 +221,7 @@ async fn history_is_linearizable_through_a_crash_silence_and_a_promotion() {
 }
 
 #[tokio::test]
-#[ignore = "needs PostgreSQL, which .ci/entities starts"]
+#[ignore = "needs PostgreSQL"]
 async fn commit_whose_wait_for_the_standby_is_cancelled_is_not_confirmed() {
     let (url, client) = schema("cancelled").await;
     let store = PostgresStore::connect(&format!("{url}%20-cclient_min_messages%3Derror")).await.unwrap();
@@ -240,7 +240,7 @@ async fn commit_whose_wait_for_the_standby_is_cancelled_is_not_confirmed() {
 }
 
 #[tokio::test]
-#[ignore = "needs PostgreSQL, which .ci/entities starts"]
+#[ignore = "needs PostgreSQL"]
 async fn connection_that_falls_silent_within_a_transfer_is_replaced() {
     let proxy = Proxy::start(primary_port()).await;
     let url = format!("{}&connection_limit=2", with_ports(&schema("transfer").await.0, &[proxy.port]));

@@ -56,7 +56,7 @@ async fn scan_until(store: &PostgresStore, client: &Client, rows: &str) {
 }
 
 #[tokio::test]
-#[ignore = "needs PostgreSQL, which .ci/entities starts"]
+#[ignore = "needs PostgreSQL"]
 async fn invalid_index_is_rebuilt_once_despite_the_timeout_of_the_role() {
     let (url, client) = database("invalid_index").await;
     let reader = fail_a_build(&url).await;
@@ -72,7 +72,7 @@ async fn invalid_index_is_rebuilt_once_despite_the_timeout_of_the_role() {
 }
 
 #[tokio::test]
-#[ignore = "needs PostgreSQL, which .ci/entities starts"]
+#[ignore = "needs PostgreSQL"]
 async fn invalid_index_is_rebuilt_through_a_pooler() {
     let (url, client) = database("pooled_index").await;
     drop(fail_a_build(&url).await);

@@ -19,7 +19,7 @@ async fn database(name: &str) -> (String, String) {
 }
 
 #[tokio::test]
-#[ignore = "needs PostgreSQL, which .ci/entities starts"]
+#[ignore = "needs PostgreSQL"]
 async fn store_conforms_and_leaves_nothing_in_the_sessions() {
     let (_, url) = database("pooled").await;
     let store = async || PostgresStore::connect(&format!(" \"{url}&pgbouncer=true\"\r\n")).await.unwrap();
@@ -36,7 +36,7 @@ async fn store_conforms_and_leaves_nothing_in_the_sessions() {
 }
 
 #[tokio::test]
-#[ignore = "needs PostgreSQL, which .ci/entities starts"]
+#[ignore = "needs PostgreSQL"]
 async fn crash_loses_nothing_although_the_server_commits_asynchronously() {
     let (direct, pooled) = database("asynchronous").await;
     let store = PostgresStore::connect(&pooled).await.unwrap();
@@ -60,7 +60,7 @@ async fn crash_loses_nothing_although_the_server_commits_asynchronously() {
 
 #[cfg(unix)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-#[ignore = "needs PostgreSQL, which .ci/entities starts"]
+#[ignore = "needs PostgreSQL"]
 async fn processes_lose_nothing() {
     let mut processes = crate::processes::Processes::start(database("pooled_processes").await.1).await;
     processes.restart_each().await;
@@ -69,7 +69,7 @@ async fn processes_lose_nothing() {
 }
 
 #[tokio::test]
-#[ignore = "needs PostgreSQL, which .ci/entities starts"]
+#[ignore = "needs PostgreSQL"]
 async fn wrong_settings_are_permanent_errors() {
     let (_, url) = database("misconfigured").await;
     for option in ["password=wrong", "dbname=missing", "sslmode=require", "channel_binding=require"] {
@@ -79,7 +79,7 @@ async fn wrong_settings_are_permanent_errors() {
 }
 
 #[tokio::test]
-#[ignore = "needs PostgreSQL, which .ci/entities starts"]
+#[ignore = "needs PostgreSQL"]
 async fn full_pooler_in_session_mode_fails_no_operation() {
     let store = PostgresStore::connect(&database("sessions").await.1).await.unwrap();
     let reads = std::iter::repeat_n(store, 100).map(|store| async move { store.rows("kind", "").await });
@@ -88,7 +88,7 @@ async fn full_pooler_in_session_mode_fails_no_operation() {
 
 #[cfg(unix)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-#[ignore = "needs PostgreSQL, which .ci/entities starts"]
+#[ignore = "needs PostgreSQL"]
 async fn each_transfer_through_a_queue_takes_effect_once() {
     let mut bank = crate::queues::money::Bank::start(database("bank").await.1).await;
     bank.freeze_and_kill(|| ()).await;
@@ -100,7 +100,7 @@ async fn each_transfer_through_a_queue_takes_effect_once() {
 
 #[cfg(unix)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-#[ignore = "needs PostgreSQL, which .ci/entities starts"]
+#[ignore = "needs PostgreSQL"]
 async fn jobs_start_once_through_two_rolling_restarts() {
     crate::queues::farm::jobs_start_once_through_two_rolling_restarts(&database("farm").await.1).await;
 }

@@ -40,7 +40,7 @@ async fn set(client: &Client, name: &str, value: &str) {
 }
 
 #[tokio::test]
-#[ignore = "needs PostgreSQL, which .ci/entities starts"]
+#[ignore = "needs PostgreSQL"]
 async fn certificates_are_checked_like_libpq() {
     let (by_address, client) = schema("certificates").await;
     let by_name = by_address.replace("127.0.0.1", "localhost");
@@ -70,7 +70,7 @@ async fn certificates_are_checked_like_libpq() {
 }
 
 #[tokio::test]
-#[ignore = "needs PostgreSQL, which .ci/entities starts"]
+#[ignore = "needs PostgreSQL"]
 async fn modes_follow_the_server_like_libpq() {
     let (url, client) = schema("modes").await;
     let url = format!("{}&sslrootcert={}", url.replace("127.0.0.1", "localhost"), file("ca.crt"));
@@ -97,7 +97,7 @@ async fn modes_follow_the_server_like_libpq() {
 }
 
 #[tokio::test]
-#[ignore = "needs PostgreSQL, which .ci/entities starts"]
+#[ignore = "needs PostgreSQL"]
 async fn revocations_apply_like_in_libpq_and_are_read_again() {
     let (url, client) = schema("revocations").await;
     let url = format!("{url}&sslmode=verify-ca&sslrootcert={}&sslcrl={}", file("ca.crt"), file("current.crl"));
@@ -112,7 +112,7 @@ async fn revocations_apply_like_in_libpq_and_are_read_again() {
 }
 
 #[tokio::test]
-#[ignore = "needs PostgreSQL, which .ci/entities starts"]
+#[ignore = "needs PostgreSQL"]
 async fn parameters_replace_the_server_like_in_libpq() {
     let (url, client) = schema("parameters").await;
     let port = super::primary_port();
@@ -129,7 +129,7 @@ async fn parameters_replace_the_server_like_in_libpq() {
 }
 
 #[tokio::test]
-#[ignore = "needs PostgreSQL, which .ci/entities starts"]
+#[ignore = "needs PostgreSQL"]
 async fn revoked_root_is_rejected_and_a_gap_in_the_lists_is_logged() {
     let (url, client) = schema("revoked_roots").await;
     let with_roots = |roots| format!("{url}&sslmode=verify-ca&sslrootcert={}&sslcrl={}", file(roots), file("all.crl"));
@@ -162,7 +162,7 @@ async fn revoked_root_is_rejected_and_a_gap_in_the_lists_is_logged() {
 }
 
 #[tokio::test]
-#[ignore = "needs PostgreSQL, which .ci/entities starts"]
+#[ignore = "needs PostgreSQL"]
 async fn roots_of_the_system_are_read_again_after_a_rejection() {
     let roots = file("system.crt");
     // A process cannot safely change its own variables.

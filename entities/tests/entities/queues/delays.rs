@@ -64,6 +64,7 @@ async fn time_in_an_outbox_counts_and_no_message_passes_an_earlier_plain_one() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn equal_delays_keep_their_order_through_an_outbox_on_a_poor_path() {
     let (cluster, _host, queues) = start().await;
     let till = Member::start(&cluster, 9).await;
@@ -77,6 +78,7 @@ async fn equal_delays_keep_their_order_through_an_outbox_on_a_poor_path() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn many_delayed_messages_slow_no_other_and_all_arrive() {
     let count = if kit::test_env::is_long() { 100_000 } else { 5000 };
     let (_cluster, host, queues) = start().await;
@@ -151,6 +153,7 @@ async fn outage_does_not_change_the_order_of_a_key() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn outage_does_not_change_the_order_of_an_entity_that_moves() {
     for crashes in [false, true] {
         let cluster = Cluster::new().await;

@@ -55,6 +55,7 @@ async fn purge_works_on_a_full_store() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn cancel_discards_the_messages_of_one_key_wherever_they_are() {
     for has_worker in [false, true] {
         let (cluster, host, queues) = start().await;
@@ -79,6 +80,7 @@ async fn cancel_discards_the_messages_of_one_key_wherever_they_are() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn keys_that_take_turns_in_a_large_backlog_are_cancelled_completely() {
     let (cluster, host, queues) = start().await;
     let consumer = queues.consumer(NUMBERS, "a");

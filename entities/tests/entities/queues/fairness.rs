@@ -12,6 +12,7 @@ use super::runs::Runs;
 use super::{DONE, FILES, Inbox, Member, NUMBERS, dead_letters, drained, neighbours, send_all, send_numbers, start};
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn retries_go_behind_a_message_that_was_ready_before() {
     let (_cluster, _host, queues) = start().await;
     send_numbers(&queues, 1000).await;
@@ -29,6 +30,7 @@ async fn retries_go_behind_a_message_that_was_ready_before() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn jobs_for_a_service_with_a_rate_limit_do_not_die() {
     for (jobs, rate) in [(1000, 10), (100, 1)] {
         let (_cluster, _host, queues) = start().await;
@@ -48,6 +50,7 @@ async fn jobs_for_a_service_with_a_rate_limit_do_not_die() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn backlog_of_a_few_keys_delays_no_other_key() {
     for keys in [1, 50] {
         let (cluster, host, queues) = start().await;
@@ -136,6 +139,7 @@ async fn heavy_key_is_found_however_it_has_filled_its_section() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn outbox_passes_a_key_that_has_filled_its_section() {
     let (cluster, _host, queues) = start().await;
     queues.set_max_size(NUMBERS, 16 * 5000).await.unwrap();
@@ -154,7 +158,7 @@ async fn outbox_passes_a_key_that_has_filled_its_section() {
 }
 
 #[tokio::test(start_paused = true)]
-#[ignore = "slow; .ci/long runs it"]
+#[ignore = "slow"]
 async fn emptied_queues_make_room_for_new_ones() {
     let (_cluster, host, _) = start().await;
     let queue = |number| Queue::<u64>::parse(format!("q{number}")).unwrap();

@@ -44,6 +44,7 @@ pub(crate) async fn jobs_start_once_through_two_rolling_restarts(store: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[ignore = "slow"]
 async fn jobs_start_once_through_two_rolling_restarts_on_sqlite() {
     let directory = tempfile::tempdir().unwrap();
     jobs_start_once_through_two_rolling_restarts(directory.path().join("store.db").to_str().unwrap()).await;

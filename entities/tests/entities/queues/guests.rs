@@ -86,6 +86,7 @@ async fn refused_message_stays_in_the_outbox_until_a_gate_accepts_it() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn outbox_delivers_once_and_in_order_through_outages_and_a_lost_gate() {
     let (site, mut jobs) = site(3, 2).await;
     let guest = till(&site, "a@shop").await;

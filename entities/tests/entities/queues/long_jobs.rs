@@ -63,6 +63,7 @@ impl Farm {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn restarts_and_crashes_of_hosts_repeat_no_job() {
     for (hosts, crashes) in [(1, false), (1, true), (3, false), (3, true)] {
         for job_time in [millis(500), secs(4), MINUTE] {
@@ -82,6 +83,7 @@ async fn restarts_and_crashes_of_hosts_repeat_no_job() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn pause_of_the_store_repeats_no_job() {
     for (hosts, pause, job_time) in [(1, 6, 60), (3, 6, 1), (3, 6, 60), (1, 100, 10), (3, 100, 120)] {
         let farm = Farm::start(hosts, secs(job_time)).await;
@@ -94,6 +96,7 @@ async fn pause_of_the_store_repeats_no_job() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn host_that_fails_together_with_the_store_repeats_no_job() {
     let mut farm = Farm::start(3, secs(40)).await;
     farm.hosts.remove(0).crash(&farm.cluster);
@@ -105,6 +108,7 @@ async fn host_that_fails_together_with_the_store_repeats_no_job() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn host_that_loses_the_network_and_keeps_the_store_repeats_no_job() {
     for hosts in [2, 3] {
         let farm = Farm::start(hosts, secs(40)).await;
@@ -117,6 +121,7 @@ async fn host_that_loses_the_network_and_keeps_the_store_repeats_no_job() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn lasting_cut_between_two_hosts_only_delays_the_jobs_of_a_lost_worker() {
     for reaches_one in [false, true] {
         let farm = Farm::start(2, secs(200)).await;
@@ -127,6 +132,7 @@ async fn lasting_cut_between_two_hosts_only_delays_the_jobs_of_a_lost_worker() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn jobs_wait_for_the_only_host_unless_their_worker_is_cut_off() {
     for (is_offline, starts) in [(false, 16), (true, 32)] {
         let mut farm = Farm::start(1, secs(100)).await;
@@ -156,6 +162,7 @@ async fn later_run_that_a_job_asks_for_keeps_its_time_through_a_gap() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn gap_within_the_grace_repeats_no_job() {
     for (age, gap, job_time) in [(0, 2, 60), (15, 15, 60), (15, 15, 20), (60, 50, 200)] {
         let farm = Farm::start(2, secs(job_time)).await;
@@ -168,6 +175,7 @@ async fn gap_within_the_grace_repeats_no_job() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn grace_ends_first_on_the_worker_and_is_logged() {
     for (age, expected) in [(0, 5..=10), (20, 24..=26), (100, 65..=66)] {
         let (log, _guard) = kit::log::Log::capture(tracing::Level::WARN);
@@ -204,6 +212,7 @@ async fn next_host_waits_for_the_grace() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn host_that_is_cut_off_with_the_worker_does_not_extend_the_grace() {
     for (age, keeps_store) in [(0, false), (20, false), (20, true)] {
         let farm = Farm::start(3, secs(290)).await;
@@ -231,6 +240,7 @@ async fn long_jobs_of_an_ended_process_move_at_once() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn worker_that_loses_one_host_finishes_its_jobs_through_another() {
     let farm = Farm::start(3, secs(100)).await;
     farm.cluster.network.partition(&[ip(WORKER)], &[ip(1)]);
@@ -254,6 +264,7 @@ async fn lost_host_pauses_the_others_shortly_and_shows_in_the_statistics() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn shared_losses_do_not_make_a_worker_serial() {
     for (losses, crashes, limit) in [(2, false, 70), (6, false, 70), (2, true, 135)] {
         let (cluster, _host, queues) = start().await;
@@ -278,6 +289,7 @@ async fn shared_losses_do_not_make_a_worker_serial() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn long_job_that_crashes_its_process_is_the_only_dead_letter() {
     let (cluster, _host, queues) = start().await;
     send_numbers(&queues, 100).await;

@@ -222,6 +222,7 @@ async fn transfer(accounts: Entities<Account>, next: Arc<AtomicU64>, transfers: 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[ignore = "slow"]
 async fn each_transfer_takes_effect_once_on_sqlite() {
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("store.db");

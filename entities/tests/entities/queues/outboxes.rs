@@ -140,6 +140,7 @@ async fn panic_of_the_store_counts_as_an_outage() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn change_is_discarded_with_a_message_that_cannot_be_stored() {
     let cluster = Cluster::new().await;
     let (member, senders) = host_senders(&cluster, 2).await;

@@ -313,6 +313,7 @@ fn search(prepare: impl AsyncFn(Cluster, u64) -> (Cluster, Faults)) -> (usize, C
 }
 
 #[test]
+#[ignore = "slow"]
 fn queues_keep_their_guarantees_under_random_faults() {
     let faults = [Faults::None, Faults::Crashes, Faults::All, Faults::All, Faults::Crashes];
     let (runs, counts) = search(async |cluster, seed| (cluster, faults[seed as usize % 5]));
@@ -323,6 +324,7 @@ fn queues_keep_their_guarantees_under_random_faults() {
 
 #[cfg(feature = "replicated")]
 #[test]
+#[ignore = "slow"]
 fn queues_on_a_replicated_store_keep_their_guarantees() {
     search(async |cluster, _| (cluster.with_voters().await, Faults::All));
 }

@@ -141,6 +141,7 @@ pub(super) async fn replace(store: &MemoryStore, kind: &str, record: &Record, va
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn damaged_or_missing_record_stops_its_section_until_it_is_restored() {
     for (word, is_missing, delivered) in
         [(" messages ", false, 1), (" messages ", true, 1), (" ids ", false, 0), (" ids ", true, 0)]

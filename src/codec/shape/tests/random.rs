@@ -280,7 +280,7 @@ fn exchange(writer: &Type, reader: &Type, random: &mut Rng) -> Vec<(Value, Resul
 
 proptest! {
     #[test]
-    #[cfg_attr(not(feature = "_slow-tests"), ignore = "slow")]
+    #[ignore = "slow"]
     fn edited_type_gives_the_right_value_or_an_error(seed: u64) {
         let random = &mut Rng::with_seed(seed);
         for is_safe in [true, false].repeat(10) {

@@ -389,7 +389,7 @@ fn quantile(times: &mut [Duration], of: f64) -> Duration {
 }
 
 #[test]
-#[cfg_attr(not(feature = "_slow-tests"), ignore = "slow")]
+#[ignore = "slow"]
 fn leader_is_unique_and_is_elected_after_faults() {
     let (mut election_times, mut leaders, mut rejected, mut frozen) = (vec![], 0, 0, 0);
     let seeds = seeds(0..30);

@@ -282,7 +282,7 @@ impl Node {
 }
 
 #[test]
-#[cfg_attr(not(feature = "_slow-tests"), ignore = "slow")]
+#[ignore = "slow"]
 fn read_mailboxes_get_all_messages_while_unread_ones_stay_within_the_budget() {
     for seed in seeds(0..30) {
         println!("seed {seed}");
@@ -299,7 +299,7 @@ fn read_mailboxes_get_all_messages_while_unread_ones_stay_within_the_budget() {
 
 /// The send buffer is small, so that messages also wait for it.
 #[test]
-#[cfg_attr(not(feature = "_slow-tests"), ignore = "slow")]
+#[ignore = "slow"]
 fn messages_stay_ordered_and_bounded_while_sends_mailboxes_and_sessions_end() {
     let new_session = |at: usize| Session::new(at as u64, 4000);
     for seed in seeds(0..40) {

@@ -196,7 +196,7 @@ fn peer_introduces_few_members_to_a_full_list_and_only_on_request() {
 
 /// Members that join, die, return and leave repeatedly are remembered only once.
 #[test]
-#[cfg_attr(not(feature = "_slow-tests"), ignore = "slow")]
+#[ignore = "slow"]
 fn departed_nodes_leave_no_entries() {
     let mut params = params();
     params.max_members = 100;
@@ -415,7 +415,7 @@ fn complete_dials(fixture: &mut Fixture) {
 
 /// After 30,000 arbitrary packets no collection exceeds its limit, and the node still detects crashes.
 #[test]
-#[cfg_attr(not(feature = "_slow-tests"), ignore = "slow")]
+#[ignore = "slow"]
 fn crashes_are_detected_after_a_flood_of_packets() {
     let mut params = params();
     params.max_members = 200;

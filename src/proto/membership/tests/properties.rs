@@ -191,7 +191,7 @@ proptest! {
 
     /// Each event follows from the previous ones, and a subscriber to all events always has the same state as the node.
     #[test]
-    #[cfg_attr(not(feature = "_slow-tests"), ignore = "slow")]
+    #[ignore = "slow"]
     fn events_reproduce_the_member_list(steps in vec(steps(), 1..50), requires_suspicion in any::<bool>()) {
         let mut params = params();
         params.max_members = 6;

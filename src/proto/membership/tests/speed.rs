@@ -47,7 +47,7 @@ fn cost(members: usize, updates: usize) -> Duration {
 
 /// An update costs about the same in a cluster of ten times the size, because no code iterates over all members.
 #[test]
-#[cfg_attr(not(feature = "_slow-tests"), ignore = "slow")]
+#[ignore = "slow"]
 fn update_cost_does_not_grow_with_cluster_size() {
     let (small, large) = (cost(1_000, 10_000), cost(10_000, 20_000));
     assert!(large < 4 * small, "{small:?} {large:?}");

@@ -142,7 +142,7 @@ fn exactly_one_of_concurrent_claims_gets_the_name() {
 /// While the members do not change, no two claims of a name are granted at once, however quickly its owners change. No
 /// owner loses the name, and no node reports a conflict.
 #[test]
-#[cfg_attr(not(feature = "_slow-tests"), ignore = "slow")]
+#[ignore = "slow"]
 fn owners_keep_their_names_without_faults() {
     for seed in seeds(SEEDS) {
         let mut world = World::cluster(seed, 5);
@@ -826,7 +826,7 @@ fn joining_the_first(count: usize) -> impl Iterator<Item = BootstrapPlan> {
 
 /// All nodes of a new cluster claim the same names as soon as they are ready.
 #[test]
-#[cfg_attr(not(feature = "_slow-tests"), ignore = "slow")]
+#[ignore = "slow"]
 fn names_claimed_at_the_start_have_one_owner() {
     for count in [3, 8, 16] {
         for_each_seed(|seed| {
@@ -853,7 +853,7 @@ fn names_claimed_after_bootstrap_have_one_owner() {
 
 /// The same for nodes that join a running cluster at the same time.
 #[test]
-#[cfg_attr(not(feature = "_slow-tests"), ignore = "slow")]
+#[ignore = "slow"]
 fn names_claimed_by_joining_nodes_have_one_owner() {
     for (old, new) in [(1, 4), (3, 5), (5, 10)] {
         for_each_seed(|seed| {
@@ -871,7 +871,7 @@ fn names_claimed_by_joining_nodes_have_one_owner() {
 
 /// The same while some processes are paused, too briefly to be declared dead.
 #[test]
-#[cfg_attr(not(feature = "_slow-tests"), ignore = "slow")]
+#[ignore = "slow"]
 fn names_claimed_while_processes_pause_have_one_owner() {
     for (old, new) in [(1, 4), (3, 5), (5, 10)] {
         for_each_seed(|seed| {

@@ -80,7 +80,7 @@ proptest! {
     /// the nodes form a line, in which only neighbours have sessions. All nodes converge to the same state and then
     /// send no more entries.
     #[test]
-    #[cfg_attr(not(feature = "_slow-tests"), ignore = "slow")]
+    #[ignore = "slow"]
     fn replicas_converge_after_any_sequence_of_events(steps in steps(), seed: u64, small: bool) {
         let max_tombstones = if small { 1 } else { 100 };
         let window = if small { 300 } else { 100_000 };

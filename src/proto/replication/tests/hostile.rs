@@ -318,7 +318,7 @@ fn excessive_comparisons_of_buckets_are_violations() {
 
 /// Random frames never cause a panic or exceed a limit.
 #[test]
-#[cfg_attr(not(feature = "_slow-tests"), ignore = "slow")]
+#[ignore = "slow"]
 fn random_frames_cause_no_panic_and_exceed_no_limit() {
     for seed in 0..300 {
         let mut rng = fastrand::Rng::with_seed(seed);

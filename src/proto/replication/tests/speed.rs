@@ -5,7 +5,7 @@ use crate::util::clock::thread_cpu_time;
 
 /// A new peer receives 50,000 names in frames of at most 48 KiB, and in linear time.
 #[test]
-#[cfg_attr(not(feature = "_slow-tests"), ignore = "slow")]
+#[ignore = "slow"]
 fn large_log_is_sent_in_small_frames_in_linear_time() {
     const COUNT: u64 = 50_000;
     let limits = Limits { max_owner: 100_000, max_total: 1_000_000, ..LIMITS };

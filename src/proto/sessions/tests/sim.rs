@@ -744,14 +744,14 @@ impl Sim {
 
 /// After any sequence of events, a requested connection leads to one session on which both sides agree.
 #[test]
-#[cfg_attr(not(feature = "_slow-tests"), ignore = "slow")]
+#[ignore = "slow"]
 fn both_peers_agree_on_one_session_after_random_events() {
     for_each_seed(Sim::run_with_failures);
 }
 
 /// Certificates change at any time, with any dials. No session ends because of it, and no connection is left behind.
 #[test]
-#[cfg_attr(not(feature = "_slow-tests"), ignore = "slow")]
+#[ignore = "slow"]
 fn certificate_change_ends_no_session() {
     for_each_seed(Sim::run_without_failures);
 }

@@ -103,6 +103,7 @@ async fn check_freshness(seed: u64) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn one_member_does_not_silence_its_group() {
     for_each_seed(0..8, check_freshness);
 }

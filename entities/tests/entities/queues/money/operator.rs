@@ -1,5 +1,5 @@
 //! An operator does each task of the guide's table while the bank moves money. Each wait ends at a signal of the tool, or at the
-//! readiness check. `.ci/replicated operator` runs it, because it needs the tool in `PROGRAMS`.
+//! readiness check. `.ci/long operator` runs it, because it needs the tool in `PROGRAMS`.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -45,7 +45,7 @@ impl Operator {
     }
 
     fn tool(&self, arguments: &str) -> Output {
-        let programs = std::env::var_os("PROGRAMS").expect("run `.ci/replicated operator`");
+        let programs = std::env::var_os("PROGRAMS").expect("run `.ci/long operator`");
         let mut command = Command::new(Path::new(&programs).join("distribute"));
         command.current_dir(self.bank.directory.path()).env_clear();
         command.args(["--node", self.bank.node.name().as_str(), "--cookie-file", "cookie"]).args(arguments.split(' '));
@@ -220,7 +220,7 @@ fn stop_together(mut processes: Vec<Process>) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-#[ignore = "needs the tool; run `.ci/replicated operator`"]
+#[ignore = "needs the tool"]
 async fn no_task_of_the_guide_loses_a_transfer() {
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("store.db");

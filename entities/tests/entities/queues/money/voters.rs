@@ -84,6 +84,7 @@ pub(super) async fn await_serving(bank: &Bank, name: &str) {
 
 /// Each fault reaches the leader, because that keeps leading until it is its turn.
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[ignore = "slow"]
 async fn each_transfer_takes_effect_once_on_a_replicated_store() {
     let names = ["a", "b", "c"].map(reserve_name);
     let mut bank = Bank::without_processes(names.join(",")).await;

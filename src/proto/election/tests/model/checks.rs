@@ -78,7 +78,7 @@ fn assert_violation_if_long(description: &str, mutation: Option<Mutation>, model
 }
 
 #[test]
-#[cfg_attr(not(feature = "_slow-tests"), ignore = "slow")]
+#[ignore = "slow"]
 fn each_term_has_at_most_one_leader() {
     assert_safe("three voters, two terms", model("abc", 2, 0));
     assert_safe("three voters, two terms, one restart", model("abc", 2, 1));
@@ -100,7 +100,7 @@ fn diskless(all: &'static str, candidates: &'static str, max_term: u64, crashes:
 }
 
 #[test]
-#[cfg_attr(not(feature = "_slow-tests"), ignore = "slow")]
+#[ignore = "slow"]
 fn diskless_voters_elect_one_leader_per_term() {
     assert_safe("three voters without disks, one term, one restart", diskless("abc", "ab", 1, 1));
     let five = || Model { crashing: "c", max_heartbeats: 0, ..diskless("abcde", "ab", 1, 1) };
@@ -137,7 +137,7 @@ fn leases(candidates: &'static str, time: u32) -> Model {
 }
 
 #[test]
-#[cfg_attr(not(feature = "_slow-tests"), ignore = "slow")]
+#[ignore = "slow"]
 fn leases_of_two_leaders_do_not_overlap() {
     assert_safe("leases, clocks from 0 to 6", leases("ab", 3));
     let rates = [[1, 1, 1], [1, 1, 2], [1, 2, 1], [1, 2, 2], [2, 1, 1], [2, 1, 2], [2, 2, 1], [2, 2, 2]];
@@ -170,7 +170,7 @@ fn leases_of_two_leaders_do_not_overlap() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "_slow-tests"), ignore = "slow")]
+#[ignore = "slow"]
 fn fence_rejects_actions_of_previous_leaders() {
     let has_actions = || Model { has_actions: true, has_transfers: true, ..leases("ab", 0) };
     assert_safe("a leader that checks, and acts later", has_actions());

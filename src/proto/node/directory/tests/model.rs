@@ -396,19 +396,19 @@ fn names_have_one_owner_after_repeated_partitions() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "_slow-tests"), ignore = "slow")]
+#[ignore = "slow"]
 fn names_have_one_owner_after_repeated_partitions_with_changing_arbiters() {
     seeds(0..3).map(Run::with_changing_arbiters).for_each(run_partitions);
 }
 
 #[test]
-#[cfg_attr(not(feature = "_slow-tests"), ignore = "slow")]
+#[ignore = "slow"]
 fn random_histories_with_changing_arbiters_match_the_model() {
     seeds(0..3).for_each(|seed| drop(run_history(Run::with_changing_arbiters(seed), 60)));
 }
 
 #[test]
-#[cfg_attr(not(feature = "_slow-tests"), ignore = "slow")]
+#[ignore = "slow"]
 fn random_histories_match_the_model() {
     const SEEDS: u64 = 15;
     let seeds = seeds(0..SEEDS);

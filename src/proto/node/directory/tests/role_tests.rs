@@ -82,7 +82,7 @@ fn number_of_arbiters_follows_the_size_of_the_cluster() {
 
 /// The first nodes become arbiters of a small cluster, and give up the role while the others join.
 #[test]
-#[cfg_attr(not(feature = "_slow-tests"), ignore = "slow")]
+#[ignore = "slow"]
 fn claims_succeed_while_a_large_cluster_forms() {
     for seed in seeds(0..4) {
         let mut world = World::new(seed);
@@ -103,7 +103,7 @@ fn claims_succeed_while_a_large_cluster_forms() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "_slow-tests"), ignore = "slow")]
+#[ignore = "slow"]
 fn join_and_death_cause_few_sessions() {
     let mut world = large_cluster(1, 40);
     let (before, sessions) = (arbiters(&world), session_count(&world));
@@ -124,7 +124,7 @@ fn join_and_death_cause_few_sessions() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "_slow-tests"), ignore = "slow")]
+#[ignore = "slow"]
 fn change_reaches_all_nodes_without_a_comparison() {
     let mut world = large_cluster(2, 40);
     let node = standbys(&world)[7];
@@ -158,7 +158,7 @@ fn names_can_be_registered_after_all_arbiters_have_died() {
 
 /// All arbiters of some names give up their role at once, and the owner has not bound the names yet.
 #[test]
-#[cfg_attr(not(feature = "_slow-tests"), ignore = "slow")]
+#[ignore = "slow"]
 fn votes_of_arbiters_that_give_up_their_role_still_count() {
     let mut world = World::sparse_cluster(6, 16, |setup| setup.registry.counts.small_cluster = 16);
     world.tune = |setup| (setup.registry.counts.small_cluster, setup.is_outbound_only) = (16, true);
@@ -185,7 +185,7 @@ fn votes_of_arbiters_that_give_up_their_role_still_count() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "_slow-tests"), ignore = "slow")]
+#[ignore = "slow"]
 fn arbiters_of_both_sides_merge_after_a_partition() {
     for seed in seeds(0..2) {
         let mut world = large_cluster(seed, 24);
@@ -200,7 +200,7 @@ fn arbiters_of_both_sides_merge_after_a_partition() {
 
 /// Its members are not neighbours, and join one after another.
 #[test]
-#[cfg_attr(not(feature = "_slow-tests"), ignore = "slow")]
+#[ignore = "slow"]
 fn scope_with_few_members_gets_arbiters_and_spreads_changes() {
     for seed in seeds(0..1) {
         let mut world = large_cluster(seed, 40);
@@ -370,7 +370,7 @@ fn claim_while_arbiters_change(seed: u64) {
 }
 
 #[test]
-#[cfg_attr(not(feature = "_slow-tests"), ignore = "slow")]
+#[ignore = "slow"]
 fn no_name_is_granted_twice_with_changing_arbiters() {
     seeds(0..18).for_each(claim_while_arbiters_change);
 }
