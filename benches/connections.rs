@@ -61,7 +61,7 @@ async fn setup() {
 }
 
 async fn node(cookie: &Cookie, n: usize) -> Node {
-    Node::builder(format!("node-{n}@127.0.0.1:0").as_str()).cookie(cookie.clone()).start().await.unwrap()
+    Node::member(format!("node-{n}@127.0.0.1:0").as_str(), cookie.clone()).start().await.unwrap()
 }
 
 async fn dial(a: &Node, b: &Node, events: &mut Subscription<SessionEvent>) -> Duration {

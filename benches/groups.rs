@@ -49,7 +49,7 @@ impl World {
             let mut config = Config::default();
             (config.membership.probe_interval, config.membership.sync_interval, config.membership.dead_retention) =
                 (day, day, 200 * day);
-            let mut builder = Node::builder(name).cookie(cookie.clone()).config(config);
+            let mut builder = Node::member(name, cookie.clone()).config(config);
             if let Some(host) = host {
                 builder = builder.network(&host);
             }

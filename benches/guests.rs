@@ -91,7 +91,7 @@ async fn kib_per_hidden_node(count: usize) -> f64 {
     let empty = cluster.sum(|report| report.kib);
     let mut nodes = Vec::new();
     for number in 0..count {
-        let builder = Node::builder(format!("hidden-{number}@127.0.0.1:0")).cookie(cluster.cookie.clone());
+        let builder = Node::member(format!("hidden-{number}@127.0.0.1:0"), cluster.cookie.clone());
         let node = builder.hidden().start().await.unwrap();
         node.ping(&cluster.names[number % 3].parse().unwrap()).await.unwrap();
         nodes.push(node);
@@ -153,7 +153,7 @@ impl Cluster {
 async fn member() {
     let Setup { cookie, members, own } = read(std::io::stdin().lock()).unwrap();
     let cookie = Cookie::from_text(cookie).unwrap();
-    let node = Node::builder(&members[own]).cookie(cookie.clone()).join(&members[0]).start().await.unwrap();
+    let node = Node::member(&members[own], cookie.clone()).join(&members[0]).start().await.unwrap();
     let election = node.election("leader", Voters::new(1, &members).in_memory(1)).await.unwrap();
     if own == 0 {
         let election = election.clone();

@@ -85,7 +85,7 @@ impl Cluster {
             Some(nat) => self.network.nat(public_ip(host), nat).host([192, 168, 1, number]),
             None => self.network.host(public_ip(host)),
         };
-        let builder = Node::builder(format!("n{number:03}@{}", host.ip())).cookie(self.cookie.clone());
+        let builder = Node::member(format!("n{number:03}@{}", host.ip()), self.cookie.clone());
         let node = start(builder.config(config()).network(&host), self.nodes.first(), is_behind_nat).await;
         self.nodes.push(node.clone());
         node
@@ -286,8 +286,7 @@ fn cpu() {
         let [(direct, _), (relayed, cpu)] = [false, true].map(|is_relayed| {
             let (cookie, mut config) = (Cookie::generate(), config());
             config.relay.hole_punching = false;
-            let builder =
-                |name| Node::builder(format!("{name}@127.0.0.1:0")).cookie(cookie.clone()).config(config.clone());
+            let builder = |name| Node::member(format!("{name}@127.0.0.1:0"), cookie.clone()).config(config.clone());
             let relay_thread = Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
             let relay = relay_thread.block_on(start(builder("relay"), None, false));
             Runtime::new().unwrap().block_on(async {

@@ -119,7 +119,7 @@ impl World {
         let ip = Ipv4Addr::from_bits(Ipv4Addr::new(10, 0, 0, 0).to_bits() + u32::from(host));
         let mut config = Config::default();
         config.quic.congestion_control = control;
-        let builder = Node::builder(format!("n@{ip}:{port}")).cookie(self.cookie.clone()).config(config);
+        let builder = Node::member(format!("n@{ip}:{port}"), self.cookie.clone()).config(config);
         builder.network(&self.network.host(ip))
     }
 

@@ -141,7 +141,7 @@ struct Local<M: Message> {
 impl<M: Message> Local<M> {
     fn start() -> Self {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-        let start = Node::builder("local@127.0.0.1:0").cookie(Cookie::generate()).start();
+        let start = Node::member("local@127.0.0.1:0", Cookie::generate()).start();
         let node = runtime.block_on(start).unwrap();
         let mailbox = node.mailbox();
         Self { runtime, address: mailbox.address(), mailbox, _node: node }

@@ -59,8 +59,8 @@ fn name(n: usize) -> Name<u64> {
 async fn monitors() {
     const MONITORS: usize = 10_000;
     let cookie = Cookie::generate();
-    let remote = Node::builder("remote@127.0.0.1:0").cookie(cookie.clone()).start().await.unwrap();
-    let local = Node::builder("local@127.0.0.1:0").cookie(cookie).join(remote.name()).start().await.unwrap();
+    let remote = Node::member("remote@127.0.0.1:0", cookie.clone()).start().await.unwrap();
+    let local = Node::member("local@127.0.0.1:0", cookie).join(remote.name()).start().await.unwrap();
     local.ready().await.unwrap();
     let mut rounds = Vec::new();
     for _ in 0..5 {
@@ -98,7 +98,7 @@ async fn lookup() {
     /// Number of names that fit in the CPU cache.
     const FEW: usize = 100;
     println!("lookup: among {MANY} names, median of {ROUNDS} rounds of {LOOKUPS}");
-    let node = Node::builder("n@127.0.0.1:0").cookie(Cookie::generate()).start().await.unwrap();
+    let node = Node::member("n@127.0.0.1:0", Cookie::generate()).start().await.unwrap();
     let names: Vec<_> = (0..MANY).map(name).collect();
     for (n, name) in names.iter().enumerate() {
         set_name(&node, name.name(), Some(n as u64 + 1));
@@ -146,9 +146,9 @@ async fn lookup() {
 
 /// Starts a cluster and waits until all nodes are ready and see each other.
 async fn cluster(cookie: &Cookie, size: usize) -> Vec<Node> {
-    let mut nodes = vec![Node::builder("n0@127.0.0.1:0").cookie(cookie.clone()).start().await.unwrap()];
+    let mut nodes = vec![Node::member("n0@127.0.0.1:0", cookie.clone()).start().await.unwrap()];
     for n in 1..size {
-        let builder = Node::builder(format!("n{n}@127.0.0.1:0")).cookie(cookie.clone()).join(nodes[0].name());
+        let builder = Node::member(format!("n{n}@127.0.0.1:0"), cookie.clone()).join(nodes[0].name());
         nodes.push(builder.start().await.unwrap());
     }
     for node in &nodes {
@@ -241,7 +241,7 @@ async fn many() {
 
     let bytes = loopback_bytes();
     let started = Instant::now();
-    let late = Node::builder("late@127.0.0.1:0").cookie(cookie).join(nodes[0].name()).start().await.unwrap();
+    let late = Node::member("late@127.0.0.1:0", cookie).join(nodes[0].name()).start().await.unwrap();
     tokio::time::timeout(TIMEOUT, late.ready()).await.expect("ready in time").unwrap();
     println!("  a new node is ready after               {:>10.2} s", started.elapsed().as_secs_f64());
     assert_eq!(late.registry().count(), MANY);

@@ -107,7 +107,7 @@ fn start(arguments: &[&str]) -> (Child, String) {
 async fn main() {
     let arguments: Vec<_> = std::env::args().skip(1).filter(|argument| argument != "--bench").collect();
     if let [role, cookie, rest @ ..] = &arguments[..] {
-        let builder = Node::builder(format!("{role}@127.0.0.1:0")).cookie(Cookie::load_or_generate(cookie).unwrap());
+        let builder = Node::member(format!("{role}@127.0.0.1:0"), Cookie::load_or_generate(cookie).unwrap());
         let node = builder.start().await.unwrap();
         if let [case, callee] = rest {
             let far = FarClient::new(&node, callee.parse::<NodeName>().unwrap());

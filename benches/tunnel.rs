@@ -39,7 +39,7 @@ async fn main() {
     let arguments: Vec<_> = std::env::args().skip(1).collect();
     let arguments: Vec<_> = arguments.iter().map(String::as_str).collect();
     let [cookie_file, role, ref rest @ ..] = *arguments else { return eprintln!("run benches/tunnel.sh") };
-    let builder = |name: &str| Node::builder(name).cookie(Cookie::load_or_generate(cookie_file).unwrap());
+    let builder = |name: &str| Node::member(name, Cookie::load_or_generate(cookie_file).unwrap());
     match (role, rest) {
         ("server", []) => serve(builder(SERVER).listen_for_tunnels(LISTENER.parse().unwrap())).await,
         ("member", []) => serve(builder(MEMBER).join(SERVER)).await,

@@ -23,7 +23,7 @@ MAX_LIBRARY_SIZE = 12_700_000
 
 FIELDS = ["u64", "String", "u32", "f64", "Vec<String>", "Option<String>", "bool", "i32"]
 
-START = 'let node = Node::builder("a@127.0.0.1:0").cookie(Cookie::generate()).start().await.unwrap();'
+START = 'let node = Node::member("a@127.0.0.1:0", Cookie::generate()).start().await.unwrap();'
 
 SERVICE = """
 #[distribute::service]

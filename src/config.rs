@@ -193,9 +193,6 @@ pub struct Config {
     pub encode_local: bool,
     /// Set by the builder.
     #[serde(skip)]
-    pub(crate) strict_names: bool,
-    /// Set by the builder.
-    #[serde(skip)]
     pub(crate) has_tunnel: bool,
     /// Set by the builder.
     #[serde(skip)]
@@ -247,7 +244,6 @@ impl Default for Config {
             mailbox_capacity: 1024,
             event_capacity: 1024,
             encode_local: false,
-            strict_names: false,
             has_tunnel: false,
             ignores_tunnel_dates: false,
             role: Role::Member,

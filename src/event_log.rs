@@ -67,7 +67,7 @@ pub struct EventStats {
     /// Publications that subscriptions of this node could not decode.
     pub undecodable_publications: u64,
     /// Messages, calls and stored states whose type this node has read with a guess: see
-    /// [`strict_names`](crate::node::NodeBuilder::strict_names).
+    /// [values of version 0.1](crate::Message#values-of-version-01).
     pub guessed_values: u64,
     /// Handlers of this node that panicked or whose responses could not be encoded, including handlers of casts.
     pub handler_panics: u64,

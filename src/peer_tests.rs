@@ -264,8 +264,7 @@ impl Drop for World {
 async fn node(network: &Network, cookie: &Cookie, name: &str, config: Config) -> Node {
     let name = NodeName::parse(name).unwrap();
     let crate::id::HostName::Ip(ip) = name.host_name() else { panic!("{name} has no address") };
-    Node::builder(name.as_str())
-        .cookie(cookie.clone())
+    Node::member(name.as_str(), cookie.clone())
         .network(&network.host(ip))
         .config(without_probes(config))
         .start()

@@ -227,7 +227,7 @@ impl Session {
         node: Weak<dyn SessionNode>,
     ) -> Arc<Self> {
         let outbox = Outbox::new(config, limits, peer, budgets);
-        let calls = CallQueue::new(config.quic.call_streams, SentSchemas::new(config.strict_names));
+        let calls = CallQueue::new(config.quic.call_streams, SentSchemas::default());
         let blocked_meter = BlockedMeter::new(peer.id.clone());
         Arc::new(Self {
             id,

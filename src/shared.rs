@@ -25,6 +25,7 @@ mod standing;
 pub(crate) mod supervisors;
 #[cfg(feature = "tunnel")]
 pub(crate) mod tunnels;
+pub(crate) mod type_faults;
 
 use std::net::SocketAddr;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -140,6 +141,7 @@ pub(crate) struct Shared {
 
     // Logs and statistics.
     pub(crate) event_log: EventLog,
+    pub(crate) type_faults: Arc<type_faults::TypeFaults>,
     pub(crate) stalls: Mutex<Vec<Weak<StallReport>>>,
     /// Has a further reference for each part of another crate that keeps the node from serving.
     pub(crate) impediments: Arc<()>,

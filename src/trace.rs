@@ -128,7 +128,7 @@
 //! |---|---|---|---|
 //! | `undecodable message` | warn (limited) | `mailbox`, `from`, `tag`, `version`, `reason` | The mailbox skips the message. |
 //! | `undecodable publication` | warn (limited) | `topic`, `from`, `reason` | The subscription skips the publication. |
-//! | `type is read with a guess` | warn | `path`, `guess` | It is logged once for each [guess](crate::node::NodeBuilder::strict_names). |
+//! | `type is read with a guess` | warn | `path`, `guess` | It is logged once for each [guess](crate::Message#values-of-version-01). |
 //!
 //! ## `distribute::call`
 //! | message | level | fields | notes |

@@ -53,7 +53,7 @@ struct Running {
 
 impl Premises {
     async fn power_on(&self) -> Running {
-        let builder = Node::guest(self.credential.clone()).strict_names().network(&self.host);
+        let builder = Node::guest(self.credential.clone()).network(&self.host);
         let builder = BACKENDS.iter().fold(builder, |builder, host| builder.join(format!("{}:4371", ip(*host))));
         let node = builder.start().await.unwrap();
         let store = self.disk.connect();

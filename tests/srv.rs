@@ -77,7 +77,7 @@ impl DnsServer {
         let cookie = Cookie::generate();
         let mut nodes = Vec::new();
         for _ in 0..3 {
-            let builder = Node::builder("shop@127.0.0.1:0").cookie(cookie.clone());
+            let builder = Node::member("shop@127.0.0.1:0", cookie.clone());
             let node = builder.discover(srv.clone()).bootstrap_expect(3).start().await.unwrap();
             self.add_srv(SERVICE, HOST, node.name().port()).await;
             nodes.push(node);

@@ -41,7 +41,7 @@ impl Worker for Doubler {
 /// has lost when it ends.
 pub(crate) fn child(arguments: &[String]) {
     Builder::new_current_thread().enable_all().build().unwrap().block_on(async {
-        let builder = Node::builder(arguments[1].as_str()).cookie(Cookie::load(&arguments[0]).unwrap());
+        let builder = Node::member(arguments[1].as_str(), Cookie::load(&arguments[0]).unwrap());
         let node = arguments[2..].iter().fold(builder, |builder, seed| builder.join(seed.as_str()));
         let node = node.start().await.unwrap();
         tokio::time::timeout(JOIN_TIMEOUT, node.ready()).await.unwrap().unwrap();
@@ -93,7 +93,7 @@ pub(crate) fn run(size: usize) {
     println!("{size} processes serve calls and have a name after {:.1?}", start.elapsed());
 
     let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
-    let client = Node::builder("client@127.0.0.1:0").cookie(cookie).join(names[0].as_str()).client();
+    let client = Node::member("client@127.0.0.1:0", cookie).join(names[0].as_str()).client();
     let client = runtime.block_on(async { client.start().await }).unwrap();
     let wait_for_all = || {
         let start = Instant::now();

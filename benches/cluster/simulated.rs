@@ -128,7 +128,7 @@ impl Cluster {
             true => self.network.nat(ip, Nat::easy()).host([192, 168, 1, 2]),
             false => self.network.host(ip),
         };
-        let builder = Node::builder(format!("n{number}@{}", host.ip())).cookie(self.cookie.clone()).network(&host);
+        let builder = Node::member(format!("n{number}@{}", host.ip()), self.cookie.clone()).network(&host);
         let builder = self.members.first().into_iter().fold(builder, |builder, seed| builder.join(seed.node.name()));
         let node = if is_behind_nat { builder.outbound_only() } else { builder }.start().await.unwrap();
         self.members.push(Member { mailbox: node.mailbox(), node: node.clone(), ip });

@@ -18,7 +18,7 @@ fn cookie() -> Cookie {
 
 /// Starts to serve, and prints the name of the node.
 pub(crate) async fn serve(replica: u64, seed: &str) -> (Node, Mailbox<()>) {
-    let builder = Node::builder(format!("replica{replica}@127.0.0.1:0")).cookie(cookie());
+    let builder = Node::member(format!("replica{replica}@127.0.0.1:0"), cookie());
     let node = builder.join(seed.parse::<NodeName>().unwrap()).start().await.unwrap();
     node.ready().await.unwrap();
     node.handle(WORK, move |fault| work(replica, fault)).unwrap();
@@ -33,7 +33,7 @@ pub(crate) async fn serve(replica: u64, seed: &str) -> (Node, Mailbox<()>) {
 
 /// Starts the caller and the replicas.
 async fn cluster() -> (Node, [Replica; 3]) {
-    let node = Node::builder("caller@127.0.0.1:0").cookie(cookie()).start().await.unwrap();
+    let node = Node::member("caller@127.0.0.1:0", cookie()).start().await.unwrap();
     let mut changes = node.groups().subscribe(REPLICAS);
     let replicas = [0, 1, 2].map(|number| Replica::start("ours", number, node.name().as_str()));
     while node.groups().count(REPLICAS) < replicas.len() {

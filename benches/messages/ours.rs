@@ -45,7 +45,7 @@ impl Shop for Replica {
 }
 
 pub(crate) async fn start(cookie: &str, seeds: &[String], is_replica: bool) -> Node {
-    let builder = Node::builder(format!("shop@{}:0", hosts::own_address())).cookie(Cookie::from_text(cookie).unwrap());
+    let builder = Node::member(format!("shop@{}:0", hosts::own_address()), Cookie::from_text(cookie).unwrap());
     start_with(seeds.iter().fold(builder, |builder, seed| builder.join(&seed[..])), is_replica).await
 }
 

@@ -25,8 +25,7 @@ impl Shop for Replica {
 
 async fn start(setup: &Setup) -> &'static Node {
     static NODE: OnceLock<Node> = OnceLock::new();
-    let builder =
-        Node::builder(format!("shop@{}:0", hosts::own_address())).cookie(Cookie::from_text(&setup.cookie).unwrap());
+    let builder = Node::member(format!("shop@{}:0", hosts::own_address()), Cookie::from_text(&setup.cookie).unwrap());
     let node = setup.replicas.iter().fold(builder, |builder, seed| builder.join(&seed[..])).start().await.unwrap();
     node.ready().await.unwrap();
     NODE.get_or_init(|| node)

@@ -34,7 +34,7 @@ impl Cart {
 
 fn builder(name: &str, directory: &Path) -> NodeBuilder {
     let cookie = Cookie::load_or_generate(directory.join("cookie")).unwrap();
-    Node::builder(format!("{name}@{}:0", hosts::own_address())).cookie(cookie)
+    Node::member(format!("{name}@{}:0", hosts::own_address()), cookie)
 }
 
 pub(crate) async fn host() {

@@ -59,8 +59,8 @@ impl Far for Server {
 
 async fn start_node(cookie: &str) -> &'static Node {
     static NODE: OnceLock<Node> = OnceLock::new();
-    let builder = Node::builder(format!("wan@{}:0", hosts::own_address()));
-    let node = builder.cookie(Cookie::from_text(cookie).unwrap()).start().await.unwrap();
+    let builder = Node::member(format!("wan@{}:0", hosts::own_address()), Cookie::from_text(cookie).unwrap());
+    let node = builder.start().await.unwrap();
     NODE.get_or_init(|| node)
 }
 

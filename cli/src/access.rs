@@ -234,7 +234,7 @@ impl Access {
             *limit = self.timeout.max(*limit);
         }
         // A member on this host may use the port in the name of the tool.
-        let mut builder = Node::builder(self.name()).bind(all_addresses(0)).identity(self.identity()?);
+        let mut builder = Node::member(self.name(), self.identity()?).bind(all_addresses(0));
         if self.pki.cert_names == Names::Host && !self.is_cookie_given() {
             // The library requires a list for such certificates. `connect` and `Cluster::members` add the members.
             // Without any name, it would reject a certificate before the name of its node is known.

@@ -8,11 +8,11 @@ use std::fmt;
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
+use distribute::__companion::bare_envelope;
 use distribute::error::{AuthError, CallError, ConnectError, IdentityError, SendError};
 use distribute::guest::GATE;
 use distribute::inspect::{InspectionClient, Page, PageRequest};
 use distribute::membership::{Member, MemberState};
-use distribute::message::Envelope;
 use distribute::trust::AllowList;
 use distribute::{Cookie, Message, Method, Node, NodeName};
 use futures_util::{StreamExt, stream};
@@ -262,7 +262,7 @@ impl Cluster {
         let Some(contact) = self.forwarder(node) else {
             return Ok(self.node.call(node, method, request).timeout(timeout).await?);
         };
-        let request = Envelope::new(&request).map_err(CallError::from)?;
+        let request = bare_envelope(&request).map_err(CallError::from)?;
         let client = match self.is_guest() {
             true => InspectionClient::new(&self.node, GATE),
             false => InspectionClient::new(&self.node, &contact),
@@ -422,7 +422,7 @@ mod tests {
     async fn single_word_is_not_taken_for_a_host() {
         let (network, cookie) = (Network::new(1), Cookie::generate());
         network.set_dns("web", &[[10, 0, 0, 1].into()]);
-        let builder = |name, host| Node::builder(name).cookie(cookie.clone()).network(&network.host([10, 0, 0, host]));
+        let builder = |name, host| Node::member(name, cookie.clone()).network(&network.host([10, 0, 0, host]));
         let db = builder("db@web", 1).start().await.unwrap();
         let tool = builder("tool@10.0.0.2", 2).hidden().start().await.unwrap();
         let cluster = Cluster::new(tool, db.name().clone(), Duration::from_secs(5));

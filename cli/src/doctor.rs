@@ -480,7 +480,7 @@ mod tests {
         conditions.mtu = 1220;
         network.set_conditions(conditions);
         let start = async |name: &str, host: u8, seed: Option<&NodeName>| {
-            let builder = Node::builder(name).cookie(cookie.clone()).network(&network.host([10, 0, 0, host]));
+            let builder = Node::member(name, cookie.clone()).network(&network.host([10, 0, 0, host]));
             match seed {
                 Some(seed) => builder.join(seed).start().await.unwrap(),
                 None => builder.start().await.unwrap(),
@@ -489,7 +489,7 @@ mod tests {
         let a = start("a@10.0.0.1", 1, None).await;
         let b = start("b@10.0.0.2", 2, Some(a.name())).await;
         b.ready().await.unwrap();
-        let tool = Node::builder("tool@10.0.0.3").hidden().cookie(cookie).network(&network.host([10, 0, 0, 3]));
+        let tool = Node::member("tool@10.0.0.3", cookie).hidden().network(&network.host([10, 0, 0, 3]));
         let tool = tool.start().await.unwrap();
         tool.connect(a.name()).await.unwrap();
         tool.connect(b.name()).await.unwrap();
@@ -516,7 +516,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn routes_between_members_behind_nats_are_explained() {
         let (internet, cookie) = (Network::new(1), Cookie::generate());
-        let builder = |name: &str| Node::builder(name).cookie(cookie.clone());
+        let builder = |name: &str| Node::member(name, cookie.clone());
         let cloud = builder("cloud@203.0.113.1").network(&internet.host([203, 0, 113, 1])).start().await.unwrap();
         // A node needs two relays to recognize a hard NAT.
         let second = builder("cloud@203.0.113.2").network(&internet.host([203, 0, 113, 2])).join(cloud.name());

@@ -63,13 +63,10 @@
 //! - `host of another cluster uses the store`: the owners log this when two clusters share a store.
 //!
 //! ## Warnings about operations
-//! Each of these is logged at most once per second: `store operation failed`, `activation failed`, `call aborted` and
-//! `timer failed`.
+//! Each of these is logged at most once per second: `store operation failed`, `activation failed`, `call aborted`,
+//! `change refused` and `timer failed`.
 //!
 //! ## Warnings about the store
-//! - `node stores values without strict names`: the node lacks
-//!   [`strict_names`](distribute::node::NodeBuilder::strict_names), so a later build may read a removed field into a
-//!   new one.
 //! - `part of the state is stored by position`: a part of the type has no shape, so a later build cannot read it by
 //!   name.
 //! - `store saves without a check for conflicts`: the store lacks [`save_checked`](crate::store::Store::save_checked).

@@ -1,30 +1,8 @@
 //! Warnings about programs that work, but lack a protection of their stored values.
 
-use std::sync::{Mutex, Once};
-
-use distribute::__companion::has_strict_names;
-use distribute::Node;
+use std::sync::Mutex;
 
 use crate::{TARGET, lock};
-
-/// Warns once for each node that lacks strict names.
-pub(crate) fn check_strict_names(node: &Node) {
-    struct Warning(Once);
-
-    if has_strict_names(node) {
-        return;
-    }
-    let warning = node.extension(|| Warning(Once::new()));
-    warning.0.call_once(|| {
-        tracing::warn!(
-            target: TARGET,
-            node = %node.name(),
-            risk = "a later build may read a removed field into a new one",
-            remedy = "use `Node::member` or `strict_names`, and `#[serde(alias)]` for each rename",
-            "node stores values without strict names"
-        );
-    });
-}
 
 /// Warns once for each type or server of a store. The list belongs to the process, because a store has no node.
 pub(crate) fn warn_of_unchecked_saves(store: &str) {

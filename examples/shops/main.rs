@@ -117,7 +117,7 @@ async fn run_backend(BackendOptions { node, gate, store }: &BackendOptions, opti
 async fn run_till(gates: &[String], options: &Options) -> Result<(), Error> {
     let credential = GuestCredential::load(options.data.join(CREDENTIAL))?;
     let _lock = lock(&options.data)?;
-    let node = gates.iter().fold(Node::guest(credential.clone()), NodeBuilder::join).strict_names().start().await?;
+    let node = gates.iter().fold(Node::guest(credential.clone()), NodeBuilder::join).start().await?;
     let store = SqliteStore::open(options.data.join("outbox.db")).await?;
     let mut till = till::start(&node, store, options.data.join("prices.json"), credential.issued()).await?;
     till.tasks.spawn(simulate_customers(till.register));

@@ -26,7 +26,8 @@ use crate::task::Task;
 /// The latest value of each key that matches a pattern, created by [`Feed::latest`](crate::Feed::latest).
 ///
 /// A task keeps the map current until it is dropped, so it need not be polled. Put it into an `Arc` to share it. It is
-/// also a [`Stream`] of its [changes](Self::next). A value that this build cannot decode counts as removed.
+/// also a [`Stream`] of its [changes](Self::next). A key whose value this build cannot decode is missing, and makes
+/// the map [incomplete](Self::is_complete).
 ///
 /// # Unreachable publishers
 ///
@@ -171,7 +172,8 @@ impl<T: Clone> Latest<T> {
     /// absence of a key.
     ///
     /// The map is incomplete while a publisher is unresponsive, still sends its keys, adds keys faster than the path
-    /// carries them, or lacks `keep_latest`. It is also incomplete after this node has stopped. A missing key may then exist.
+    /// carries them, lacks `keep_latest`, or has a value that this build cannot decode. It is also incomplete after this
+    /// node has stopped. A missing key may then exist.
     /// [`next`](Self::next) returns only for keys, and not when the result of this method changes.
     ///
     /// The map knows no publisher whose node was declared dead before this node first subscribed.

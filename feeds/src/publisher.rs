@@ -48,7 +48,7 @@ pub(crate) struct RawPublisher {
 impl<T: Message> Publisher<T> {
     pub(crate) fn start(node: &Node, feed: &str, settings: Settings) -> Result<Self, FeedError> {
         let (source, _keeps_running) = serve::start(node, feed, settings, untype::<T>)?;
-        let raw = RawPublisher { node: node.clone(), source, encoder: BodyEncoder::new::<T>(node), _keeps_running };
+        let raw = RawPublisher { node: node.clone(), source, encoder: BodyEncoder::new::<T>(), _keeps_running };
         Ok(Self { raw: Arc::new(raw), value: PhantomData })
     }
 

@@ -8,7 +8,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
-use distribute::__companion::decode_body;
+use distribute::__companion::{decode_body, report_undecodable};
 use distribute::{Bytes, MailboxId, Message, Node};
 use futures_core::Stream;
 use tokio::task::coop;
@@ -216,8 +216,11 @@ impl RawSubscription {
     fn record(&mut self, publisher: &MailboxId, gap: &Gap) {
         #[cfg(feature = "metrics")]
         self.subscriber.gaps.count(gap);
-        if matches!(gap, Gap::Undecodable { .. }) && !std::mem::replace(&mut self.has_logged_undecodable, true) {
-            tracing::warn!(target: TARGET, feed = self.subscriber.state.feed, %publisher, "cannot decode a value of a feed");
+        let Gap::Undecodable { error, .. } = gap else { return };
+        let state = &self.subscriber.state;
+        report_undecodable(&state.node, &format_args!("a value of the feed `{}`", state.feed), error);
+        if !std::mem::replace(&mut self.has_logged_undecodable, true) {
+            tracing::warn!(target: TARGET, feed = state.feed, %publisher, "cannot decode a value of a feed");
         }
     }
 }

@@ -19,6 +19,8 @@ pub(crate) struct Options {
     heap_size: Option<ExprPath>,
     shape: Option<LitBool>,
     read_back: Option<LitBool>,
+    same_fields: Option<LitBool>,
+    removed: Vec<LitStr>,
     /// Type parameters that need not be messages.
     markers: Vec<syn::Ident>,
     /// For each field of a struct that serde reads: whether it has a default.
@@ -49,10 +51,22 @@ impl Options {
             self.shape = Some(meta.value()?.parse()?);
         } else if meta.path.is_ident("read_back") {
             self.read_back = Some(meta.value()?.parse()?);
+        } else if meta.path.is_ident("same_fields") {
+            self.same_fields = Some(meta.value()?.parse()?);
+        } else if meta.path.is_ident("removed") {
+            let path: LitStr = meta.value()?.parse()?;
+            if path.value().is_empty() || path.value().contains(", ") {
+                return Err(Error::new(
+                    path.span(),
+                    "`removed` takes one name or path; repeat the option for further ones",
+                ));
+            }
+            self.removed.push(path);
         } else if meta.path.is_ident("marker") {
             self.markers.push(meta.value()?.parse()?);
         } else {
-            let known = "`tag`, `version`, `readable_since`, `previous`, `heap_size`, `shape`, `read_back`, `marker` or `crate`";
+            let known = "`tag`, `version`, `readable_since`, `previous`, `same_fields`, `removed`, `heap_size`, `shape`, \
+                         `read_back`, `marker` or `crate`";
             return Err(meta.error(format!("unknown option; expected {known}")));
         }
         Ok(())
@@ -123,15 +137,29 @@ impl Options {
         let import = layout::import(&krate);
         let defaults = &self.defaults;
         let read_back = self.read_back.iter();
+        let same_fields = self.same_fields.iter();
+        let removed = &self.removed;
+        let removed = (!removed.is_empty()).then(|| quote!(.with_removed(&[#(#removed),*])));
         quote! {
             const HAS_SHAPE: bool = #has_shape;
             #(const READ_BACK: bool = #read_back;)*
 
             fn layout() -> #krate::__private::Layout {
                 #import
-                #krate::__private::Layout::derived::<Self>().with_nested(#nested).with_defaults(&[#(#defaults),*]) #more
+                #krate::__private::Layout::derived::<Self>().with_nested(#nested).with_defaults(&[#(#defaults),*])
+                    #(.with_same_fields(#same_fields))* #removed #more
             }
         }
+    }
+
+    /// Adds a type without parameters to the list of the program, if tracing must recognize it wherever it is nested.
+    fn definition(&self, name: &syn::Ident) -> Option<TokenStream> {
+        let krate = self.krate();
+        let is_later = self.version.as_ref().is_some_and(|version| version.base10_digits() != "1");
+        let is_needed = (is_later || !self.removed.is_empty()) && self.shape.as_ref().is_none_or(LitBool::value);
+        is_needed.then(|| {
+            quote!(#krate::__private::inventory::submit!(#krate::__private::Definition(<#name as #krate::Message>::layout));)
+        })
     }
 
     fn check_markers(&self, generics: &syn::Generics) -> Result<()> {
@@ -196,7 +224,8 @@ pub(crate) fn derive(input: &DeriveInput) -> Result<TokenStream> {
         Data::Enum(data) => data.variants.iter().flat_map(|variant| &variant.fields).collect(),
         Data::Union(_) => Vec::new(),
     };
-    let nested = layout::nested(&krate, fields.iter().map(|field| (quote!(), &field.ty)));
+    let sent = fields.iter().filter(|field| !has_serde_option(&field.attrs, &["skip"]));
+    let nested = layout::nested(&krate, sent.map(|field| (quote!(), &field.ty)));
     let items = if has_parameters {
         generic_items(&options, &generics, name, &nested)?
     } else {
@@ -218,7 +247,10 @@ pub(crate) fn derive(input: &DeriveInput) -> Result<TokenStream> {
     let is_deprecated = lints.any(|attribute| quote!(#attribute).to_string().contains("deprecated"));
     let allow_deprecated = is_deprecated.then(|| quote!(#[allow(deprecated)]));
     let (parameters, arguments, conditions) = generics.split_for_impl();
+    let definition = options.definition(name).filter(|_| !has_parameters).into_iter();
     Ok(quote! {
+        #(#allow_deprecated const _: () = { #definition };)*
+
         #[automatically_derived]
         #allow_deprecated
         impl #parameters #krate::Message for #name #arguments #conditions {

@@ -668,7 +668,7 @@ mod tests {
         }
 
         fn builder(&self, name: &str, host: u8) -> NodeBuilder {
-            Node::builder(name).cookie(self.cookie.clone()).network(&self.network.host(ip(host)))
+            Node::member(name, self.cookie.clone()).network(&self.network.host(ip(host)))
         }
 
         async fn node(&self, name: &str, host: u8) -> Node {
@@ -773,7 +773,7 @@ mod tests {
     async fn node_with_unresolvable_host_is_found_by_address() {
         let world = World::new();
         let b = world.node("b@nowhere.internal:4370", 2).await;
-        let outsider = Node::builder("s@10.0.0.3:4370").cookie(Cookie::generate());
+        let outsider = Node::member("s@10.0.0.3:4370", Cookie::generate());
         let outsider = outsider.network(&world.network.host(ip(3))).start().await.unwrap();
         let list = List::new(&[at(3), at(2)]);
         let a = world.builder("a@10.0.0.1:4370", 1).discover(list).start().await.unwrap();
@@ -823,7 +823,7 @@ mod tests {
             let signed = ca.sign(&["10.0.0.1"], &[]);
             let identity = Identity::from_pem_bytes(ca.root_pem(), signed.chain_pem(), signed.key_pem());
             let identity = identity.with_cookie(world.cookie.clone());
-            Node::builder(name).identity(identity).network(&host).start().await.unwrap()
+            Node::member(name, identity).network(&host).start().await.unwrap()
         };
         let b = start("b@10.0.0.1:4371").await;
         let c = start("c@10.0.0.1:4372").await;

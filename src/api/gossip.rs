@@ -2,6 +2,8 @@
 
 mod shapes;
 
+use crate::event_log::Reason;
+use std::cell::LazyCell;
 use std::fmt;
 use std::marker::PhantomData;
 use std::sync::Arc;
@@ -113,7 +115,7 @@ impl Gossip {
     ) -> impl Future<Output = Result<(), SendError>> + Send + 'static {
         let shared = self.shared.clone();
         let topic = topic.name().to_owned();
-        let body = published(value, shared.config.strict_names);
+        let body = published(value);
         async move {
             tokio::task::consume_budget().await;
             if shared.config.role.is_restricted() {
@@ -154,7 +156,7 @@ pub struct Publication<T> {
     /// Published value.
     pub value: T,
     /// Number of publications of this topic that were dropped immediately before this one, because the subscriber was
-    /// too slow. If it is above zero, rebuild any state that is derived from all publications.
+    /// too slow or could not decode them. If it is above zero, rebuild any state that is derived from all publications.
     #[doc(alias = "lagged")]
     pub missed: u64,
 }
@@ -165,7 +167,7 @@ struct TopicSubscriber<T> {
     topic: Topic<T>,
     queue: Arc<Queue<QueuedPublication>>,
     shapes: KnownShapes,
-    /// Publications that were dropped before an undecodable one.
+    /// Publications that were dropped or undecodable since the last one that was returned.
     missed: u64,
 }
 
@@ -178,12 +180,15 @@ fn read_publication(
     own: TypeInfo,
     slot: &mut dyn Slot,
 ) -> Result<(), CodecError> {
-    let log = &shared.event_log;
-    let (sent, body) =
-        opened.inspect_err(|error| log.publication_undecodable(from, topic, &mut || error.to_string()))?;
+    let report = |reason: Reason<'_>| {
+        let reason = LazyCell::new(reason);
+        shared.event_log.publication_undecodable(from, topic, &mut || reason.clone());
+        shared.record_type_fault(&format_args!("a publication of `{topic}`"), &mut || reason.clone());
+    };
+    let (sent, body) = opened.inspect_err(|error| report(&mut || error.to_string()))?;
     let decoded = with_decoding_node(shared, || read(&sent, own, body.clone(), slot));
     let mut unread = Unread { sent: &sent, own, body: &body, slot };
-    decoded.inspect_err(|error| log.publication_undecodable(from, topic, &mut || unread.cause(error)))
+    decoded.inspect_err(|error| report(&mut || unread.cause(error)))
 }
 
 impl<T: Message> TopicSubscriber<T> {
@@ -198,6 +203,7 @@ impl<T: Message> TopicSubscriber<T> {
                 let missed = std::mem::take(&mut self.missed);
                 return Poll::Ready(Some(Publication { from, value, missed }));
             }
+            self.missed += 1;
         }
         Poll::Ready(None)
     }
@@ -236,7 +242,7 @@ mod tests {
     async fn node() -> Node {
         let name = "a@10.0.0.1:4370";
         let host = Network::new(1).host([10, 0, 0, 1]);
-        Node::builder(name).cookie(Cookie::generate()).network(&host).start().await.unwrap()
+        Node::member(name, Cookie::generate()).network(&host).start().await.unwrap()
     }
 
     #[test]

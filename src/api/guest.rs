@@ -40,9 +40,6 @@ impl Node {
     /// `liveness_timeout` of 20 s. Change them with [`configure`](NodeBuilder::configure), because
     /// [`config`](NodeBuilder::config) would replace all of them.
     ///
-    /// Also call [`strict_names`](NodeBuilder::strict_names). Otherwise another build may read a value into the wrong
-    /// field.
-    ///
     /// # What a guest can use
     /// A guest and its gate can call each other, also with streams, as far as the credential allows. Calls to other
     /// methods fail with [`PermissionDenied`](crate::error::CallError::PermissionDenied). Mailboxes, actors and

@@ -17,7 +17,7 @@ use self::types::{Activity, ElectionInfo, GroupInfo, LimitUsage, MailboxInfo, Na
 use self::untyped::Signature;
 use crate::api::membership::health::health;
 use crate::api::message::coder::Coder;
-use crate::api::message::envelope::Envelope;
+use crate::api::message::envelope::{Envelope, bare_envelope};
 use crate::api::message::types::Message;
 use crate::api::node::handle::{Node, WeakNode};
 use crate::api::rpc::client::forward;
@@ -402,7 +402,7 @@ impl Inspection for Inspector {
                 if method == InspectionClient::$name.name() {
                     let request = request.decode().map_err(|error| error.to_string())?;
                     let call = node.call(&member, InspectionClient::$name, request).timeout(FORWARD_TIMEOUT);
-                    return Envelope::new(&self.count_forwarded(call).await?).map_err(|error| error.to_string());
+                    return bare_envelope(&self.count_forwarded(call).await?).map_err(|error| error.to_string());
                 }
             )*};
         }

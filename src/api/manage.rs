@@ -89,6 +89,7 @@ pub enum CookieStep {
 impl Message for TrustUpdate {
     const TAG: &'static str = "distribute.management.trust_update";
     const VERSION: u32 = 1;
+    const HAS_SHAPE: bool = false;
 }
 
 /// Serves the management of a node.

@@ -286,7 +286,7 @@ mod tests {
 
     async fn node() -> Node {
         let host = Network::new(1).host([10, 0, 0, 1]);
-        Node::builder("a@10.0.0.1:4370").cookie(Cookie::generate()).network(&host).start().await.unwrap()
+        Node::member("a@10.0.0.1:4370", Cookie::generate()).network(&host).start().await.unwrap()
     }
 
     fn other(state: MemberState) -> Member {

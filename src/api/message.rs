@@ -6,6 +6,7 @@ pub(crate) mod coder;
 pub(crate) mod envelope;
 mod guesses;
 mod layout;
+pub(crate) mod loss;
 pub(crate) mod mailbox;
 pub(crate) mod reading;
 pub(crate) mod reply;

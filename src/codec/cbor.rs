@@ -39,6 +39,12 @@ const F32: u8 = 0xfa;
 const F64: u8 = 0xfb;
 pub(super) const END: u8 = 0xff;
 
+/// A map whose key is a map. Only a decoder that ignores a value accepts it.
+pub(super) const NONSENSE: &[u8] = &[MAP, MAP, NULL, NULL, END, NULL, END];
+
+/// A string that no variant has as its name.
+pub(super) const UNKNOWN_NAME: &[u8] = &[TEXT | 1, 0];
+
 /// The tag 53591, which is not registered.
 const SOME: [u8; 3] = [TAG | 25, 0xd1, 0x57];
 

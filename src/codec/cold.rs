@@ -4,6 +4,7 @@
 //! has no code that depends on the user's types; [`de`] has all of it.
 
 mod arena;
+mod copy;
 mod de;
 mod raw;
 mod source;

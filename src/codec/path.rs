@@ -6,6 +6,10 @@ pub(super) const WHOLE_VALUE: &str = "value";
 /// Reason why a value with a hole is not read.
 pub(super) const MOVED_HOLE: &str = "the shapes differ elsewhere, and a part with an unknown shape cannot be moved";
 
+/// Remedy for a required field that a body lacks.
+pub(super) const MISSING_FIELD: &str =
+    "if it was renamed, add `#[serde(alias)]`, and if it is new, `#[serde(default)]`";
+
 /// Maximum number of characters of a name in an error.
 const MAX_LABEL: usize = 48;
 

@@ -12,14 +12,17 @@
 mod body;
 mod build;
 mod declaration;
+mod definitions;
 mod faults;
 #[cfg(feature = "macros")]
 pub(crate) mod form;
+mod loss;
 mod named;
 mod notes;
 mod plan;
 mod planner;
 mod reader;
+mod removals;
 #[cfg(test)]
 mod tests;
 pub(crate) mod text;
@@ -33,11 +36,15 @@ use serde::{Deserialize, Serialize};
 pub(crate) use self::build::{Describe, Migration, OwnShape, Upgrades};
 pub use self::build::{Layout, MessageLayout};
 pub(crate) use self::declaration::{Declaration, Role};
+pub use self::definitions::Definition;
+pub(crate) use self::definitions::check_definitions;
 pub(crate) use self::faults::{Remark, Scope};
+pub(crate) use self::loss::Audit;
 use self::notes::Note;
 pub(crate) use self::plan::Plan;
 pub(crate) use self::planner::Pairing;
 pub(crate) use self::reader::{Decode, locate, read, replace};
+pub(crate) use self::removals::Dropped;
 pub use self::trace::Trace;
 pub(crate) use self::trace::is_tracing;
 pub(super) use self::view::View;
@@ -91,8 +98,8 @@ enum Part {
         /// Number of the variant that stands for unknown ones.
         other: Option<u32>,
     },
-    /// A type that implements `Message`. Standard types have version 1 and no such part. Neither do messages in fields
-    /// that the macros cannot see, for example behind an alias.
+    /// A type that implements `Message`. Standard types have version 1 and no such part. Neither do first versions
+    /// in fields that the macros cannot see, for example behind an alias.
     Message {
         /// Start of the paths in errors. May be empty.
         name: String,
@@ -116,7 +123,7 @@ struct Versions {
     readable_since: u32,
     /// Oldest version that this one can read.
     oldest: u32,
-    /// Whether the version is part of the schema, so that other versions are refused. Otherwise they are read by name.
+    /// Whether the version is part of the schema, so that another version refuses all values, and not only those that have it.
     is_checked: bool,
 }
 
@@ -236,7 +243,8 @@ impl Shape {
             part => part.members().iter().map(member).sum(),
         };
         let arguments = self.arguments.iter().flatten().map(|argument| text(&argument.name) + text(&argument.tag));
-        let notes = 2 * self.notes.len() * size_of::<(PartId, Note)>();
+        let notes =
+            self.notes.iter().map(|(_, note)| 2 * size_of::<(PartId, Note)>() + note.heap_size()).sum::<usize>();
         notes + size_of_val(&self.parts[..]) + self.parts.iter().map(part).chain(arguments).sum::<usize>()
     }
 }

@@ -145,6 +145,7 @@ pub(crate) fn start(start: NodeParts) -> Arc<Shared> {
         protocol_stats: Mutex::default(),
         started: tokio::time::Instant::now(),
         packets: PacketCounters::default(),
+        type_faults: Arc::default(),
         event_log: EventLog::new(if config.inspection { RECENT_EVENTS } else { 0 }),
         arrivals,
         events: SessionView::new(config.event_capacity),

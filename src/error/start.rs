@@ -27,9 +27,13 @@ pub enum StartError {
         /// Maximum number.
         max: usize,
     },
-    /// The builder has neither a cookie nor another identity.
-    #[error("a node needs a cookie or certificates")]
-    NoIdentity,
+    /// A message type of this program has a version that a reader could [mistake](crate::Message#nested-versions) for an
+    /// earlier one.
+    #[error("{reason}")]
+    AmbiguousVersion {
+        /// The type, and the remedy.
+        reason: String,
+    },
     /// The configuration is invalid.
     #[error("invalid configuration")]
     Config(#[from] ConfigError),

@@ -50,8 +50,7 @@ impl Scoped {
     async fn new() -> Self {
         let (network, cookie) = (Network::new(184), Cookie::generate());
         let builder = |host: u8| {
-            Node::builder(format!("n@10.0.0.{host}").as_str())
-                .cookie(cookie.clone())
+            Node::member(format!("n@10.0.0.{host}").as_str(), cookie.clone())
                 .network(&network.host([10, 0, 0, host]))
                 .config(without_probes(Config::default()))
                 .scope("x")

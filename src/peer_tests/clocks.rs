@@ -24,7 +24,7 @@ impl Raised {
         let (network, cookie) = (Network::new(1), Cookie::generate());
         network.set_conditions(crate::sim::Conditions::default().latency(Duration::from_millis(1)));
         let builder = |host: u8| {
-            Node::builder(format!("n@10.0.0.{host}")).cookie(cookie.clone()).network(&network.host([10, 0, 0, host]))
+            Node::member(format!("n@10.0.0.{host}"), cookie.clone()).network(&network.host([10, 0, 0, host]))
         };
         let peer = builder(1).start().await.unwrap();
         let first = builder(2).join(peer.name()).start().await.unwrap();

@@ -44,7 +44,7 @@ async fn call_to_restarted_node_waits_for_its_session() {
     // The next process runs on another host, so that both can run at once.
     let start = async |host: u8| {
         network.set_dns("moving", &[[10, 0, 0, host].into()]);
-        let builder = Node::builder("c@moving:4370").cookie(cookie.clone()).network(&network.host([10, 0, 0, host]));
+        let builder = Node::member("c@moving:4370", cookie.clone()).network(&network.host([10, 0, 0, host]));
         let node = builder.config(without_probes(Config::default())).start().await.unwrap();
         node.handle(DOUBLE, |n| async move { 2 * n }).unwrap();
         node

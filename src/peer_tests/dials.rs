@@ -26,8 +26,8 @@ async fn dial_to_node_that_has_left_returns_peer_shutting_down() {
 #[tokio::test]
 async fn notice_of_node_that_has_left_arrives_on_real_sockets() {
     let cookie = Cookie::generate();
-    let a = Node::builder("a@a.invalid:0").cookie(cookie.clone()).start().await.unwrap();
-    let b = Node::builder("b@127.0.0.1:0").cookie(cookie).start().await.unwrap();
+    let a = Node::member("a@a.invalid:0", cookie.clone()).start().await.unwrap();
+    let b = Node::member("b@127.0.0.1:0", cookie).start().await.unwrap();
     b.membership().leave().await;
     assert_eq!(a.connect(b.name()).await, Err(ConnectError::PeerShuttingDown));
 }
@@ -140,8 +140,8 @@ async fn nodes_with_old_cookie_draw_at_most_two_retries_per_dial() {
         let mut nodes = Vec::new();
         for n in 0..20 {
             let host = network.host([10, 0, 1, if is_one_host { 1 } else { n + 1 }]);
-            let builder = Node::builder(format!("n@{}:{}", host.ip(), 5000 + u16::from(n))).network(&host);
-            nodes.push(builder.cookie(old.clone()).join(hub.name()).start().await.unwrap());
+            let builder = Node::member(format!("n@{}:{}", host.ip(), 5000 + u16::from(n)), old.clone()).network(&host);
+            nodes.push(builder.join(hub.name()).start().await.unwrap());
         }
         sleep(secs(60)).await;
         let dials: u64 = nodes.iter().map(|node| node.stats().events.dials_failed).sum();

@@ -38,7 +38,7 @@ impl Scene {
     async fn new() -> Self {
         let network = Network::new(1);
         let cookie = Cookie::generate();
-        let member = Node::builder("a@10.0.0.1").cookie(cookie.clone()).network(&network.host([10, 0, 0, 1]));
+        let member = Node::member("a@10.0.0.1", cookie.clone()).network(&network.host([10, 0, 0, 1]));
         let gate = member.start().await.unwrap().gate("gate@10.0.0.1:4371", cookie.clone()).start().await.unwrap();
         gate.set_revocations(Revocations::default());
         let fake = Fake::new(&network, &cookie, "default", "pump@10.0.0.9");
@@ -103,8 +103,7 @@ async fn send(fake: &Fake, node: &Node, stream: u8, kind: u8) -> Option<CloseCod
 /// member.
 async fn check_table(inputs: impl Iterator<Item = (u8, u8)>) {
     let scene = Scene::new().await;
-    let reference =
-        Node::builder("b@10.0.0.2").cookie(scene.cookie.clone()).network(&scene.network.host([10, 0, 0, 2]));
+    let reference = Node::member("b@10.0.0.2", scene.cookie.clone()).network(&scene.network.host([10, 0, 0, 2]));
     let reference = reference.start().await.unwrap();
     let trusted = Fake::new(&scene.network, &scene.cookie, "default", "tool@10.0.0.8");
     let mailboxes = [scene.gate.node(), scene.gate.member()].map(Node::mailbox::<u64>);

@@ -38,7 +38,7 @@ impl Hosts {
     }
 
     fn builder(&self, name: &str, host: u8) -> NodeBuilder {
-        let builder = Node::builder(name).cookie(self.cookie.clone()).network(&self.network.host(ip(host)));
+        let builder = Node::member(name, self.cookie.clone()).network(&self.network.host(ip(host)));
         builder.config(without_probes(Config::default()))
     }
 
@@ -146,7 +146,12 @@ async fn stale_address_of_another_node_does_not_fail_the_dial() {
                 true => pki.certificate_names(CertificateNames::Any).with_cookie(cookie.clone()),
                 false => cookie.clone().into(),
             };
-            hosts.builder(name, host).identity(identity).start().await.unwrap()
+            Node::member(name, identity)
+                .network(&hosts.network.host(ip(host)))
+                .config(without_probes(Config::default()))
+                .start()
+                .await
+                .unwrap()
         };
         let (a, b) = (start("a@10.0.0.1", 1, &hosts.cookie).await, start("b@b.internal", 2, &hosts.cookie).await);
         hosts.network.set_dns("b.internal", &[ip(2)]);

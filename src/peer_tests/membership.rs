@@ -32,7 +32,7 @@ async fn three_members() -> (Network, Cookie, [Node; 3]) {
 async fn probing_node(network: &Network, cookie: &Cookie, name: &str) -> Node {
     let name = NodeName::parse(name).unwrap();
     let crate::id::HostName::Ip(ip) = name.host_name() else { panic!("{name} has no address") };
-    Node::builder(name.as_str()).cookie(cookie.clone()).network(&network.host(ip)).start().await.unwrap()
+    Node::member(name.as_str(), cookie.clone()).network(&network.host(ip)).start().await.unwrap()
 }
 
 /// Waits until a node knows exactly these members, in these states.
@@ -142,7 +142,7 @@ async fn restarted_node_supersedes_its_last_generation() {
         let start_on = |n: u8| {
             network.set_dns("moving", &[[10, 0, 1, n].into()]);
             let host = network.host([10, 0, 1, n]);
-            Node::builder("four@moving:4370").cookie(cookie.clone()).network(&host).start()
+            Node::member("four@moving:4370", cookie.clone()).network(&host).start()
         };
         let first = start_on(1).await.unwrap();
         first.connect(one.name()).await.unwrap();
@@ -252,7 +252,7 @@ async fn forged_high_generation_does_not_lock_out_node() {
         forging.connection.close_as(1, b"");
         drop((joined, forging, fake, forger));
 
-        let builder = Node::builder(victim.as_str()).cookie(cookie.clone()).network(&network.host([10, 0, 0, 8]));
+        let builder = Node::member(victim.as_str(), cookie.clone()).network(&network.host([10, 0, 0, 8]));
         let builder = builder.join(nodes[0].name()).generation(now.saturating_add_signed(offset));
         let honest = builder.start().await.unwrap();
         let started = tokio::time::Instant::now();
@@ -279,7 +279,7 @@ async fn superseded_node_stops_after_heal() {
     let one = probing_node(&network, &cookie, "n1@10.0.0.1:4370").await;
     let start_on = |n: u8, generation| {
         network.set_dns("moving", &[[10, 0, 1, n].into()]);
-        let builder = Node::builder("two@moving:4370").cookie(cookie.clone()).network(&network.host([10, 0, 1, n]));
+        let builder = Node::member("two@moving:4370", cookie.clone()).network(&network.host([10, 0, 1, n]));
         builder.join(one.name().as_str()).generation(generation).start()
     };
     let first = start_on(1, 1000).await.unwrap();
@@ -438,8 +438,8 @@ async fn oversized_packet_falls_back_to_stream() {
 #[tokio::test]
 async fn membership_and_gossip_work_over_real_sockets() {
     let cookie = Cookie::generate();
-    let one = Node::builder("one@127.0.0.1:0").cookie(cookie.clone()).start().await.unwrap();
-    let two = Node::builder("two@127.0.0.1:0").cookie(cookie).join(one.name().as_str()).start().await.unwrap();
+    let one = Node::member("one@127.0.0.1:0", cookie.clone()).start().await.unwrap();
+    let two = Node::member("two@127.0.0.1:0", cookie).join(one.name().as_str()).start().await.unwrap();
     let publications = one.shared().publications.subscribe("t").unwrap();
     for node in [&one, &two] {
         wait_for_members(node, [&one, &two].map(|other| (other, MemberState::Alive))).await;
@@ -468,7 +468,7 @@ async fn invented_members_do_not_keep_real_nodes_apart() {
     let (max_members, invented) = if crate::test_env::is_long() { (16 * 1024, 17_000) } else { (300, 400) };
     let (network, cookie) = (Network::new(8), Cookie::generate());
     let start = async |host: u8| {
-        let builder = Node::builder(format!("real@10.0.0.{host}")).cookie(cookie.clone());
+        let builder = Node::member(format!("real@10.0.0.{host}"), cookie.clone());
         let builder = builder.config(Config::with(|config| config.membership.max_members = max_members));
         let builder = if host == 1 { builder } else { builder.join("real@10.0.0.1") };
         let node = builder.network(&network.host([10, 0, 0, host])).start().await.unwrap();

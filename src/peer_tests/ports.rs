@@ -56,7 +56,7 @@ impl Cluster {
     }
 
     async fn start(&self, network: &Network, index: usize) -> Node {
-        let builder = Node::builder(format!("n{index}@{}", ip(index))).cookie(self.cookie.clone());
+        let builder = Node::member(format!("n{index}@{}", ip(index)), self.cookie.clone());
         let builder = builder.config(self.config.clone()).network(&network.host(ip(index)));
         if index == 0 { builder } else { builder.join(format!("n0@{}", ip(0))) }.start().await.unwrap()
     }

@@ -47,7 +47,7 @@ impl Sites {
         }
         let inside = async |name: &str, host: u8| {
             let home = network.nat(IpAddr::from([10, 0, 0, host]), nat.clone());
-            let builder = Node::builder(name).cookie(cookie.clone()).config(without_probes(Config::default()));
+            let builder = Node::member(name, cookie.clone()).config(without_probes(Config::default()));
             let builder = builder.network(&home.host(IpAddr::from([192, 168, 1, 2]))).outbound_only();
             let node = builder.start().await.unwrap();
             node.handle(DOUBLE, |n| async move { n.wrapping_mul(2) }).unwrap();
@@ -225,9 +225,8 @@ async fn spoofed_candidates_cause_few_packets_to_a_third_party() {
 async fn messages_stay_complete_and_ordered_during_upgrade_over_real_sockets() {
     let cookie = Cookie::generate();
     let config = Config::with(|config| config.relay.hole_punching = false);
-    let builder = |name| {
-        Node::builder(format!("{name}@127.0.0.1:0")).cookie(cookie.clone()).config(without_probes(config.clone()))
-    };
+    let builder =
+        |name| Node::member(format!("{name}@127.0.0.1:0"), cookie.clone()).config(without_probes(config.clone()));
     let relay = builder("relay").start().await.unwrap();
     let a = builder("a").outbound_only().join(relay.name()).start().await.unwrap();
     let b = builder("b").outbound_only().join(relay.name()).start().await.unwrap();

@@ -17,7 +17,7 @@ async fn restarted_node_resets_old_connections() {
         let cookie = Cookie::generate();
         let start = async |name: &str, host: u8| {
             let host = network.host([10, 0, 0, host]);
-            Node::builder(name).cookie(cookie.clone()).network(&host).start().await.unwrap()
+            Node::member(name, cookie.clone()).network(&host).start().await.unwrap()
         };
         let (a, killed) = (start("a@10.0.0.1", 1).await, start("b@10.0.0.2", 2).await);
         let (dialler, other) = if has_dialled { (&killed, &a) } else { (&a, &killed) };
@@ -45,7 +45,7 @@ async fn time_of_restart(network: &Network, caller: &Node, killed: &Node, identi
     killed.shared().endpoint().unwrap().vanish(&nowhere);
     sleep(Duration::from_millis(10)).await;
     let host = network.host(killed.local_addr().ip());
-    let restarted = Node::builder(killed.name()).identity(identity).network(&host).start().await.unwrap();
+    let restarted = Node::member(killed.name(), identity).network(&host).start().await.unwrap();
     restarted.handle(DOUBLE, |n| async move { 2 * n }).unwrap();
     let started = Instant::now();
     while caller.call(restarted.name(), DOUBLE, 2).await != Ok(4) {}
@@ -70,9 +70,9 @@ async fn node_that_restarts_with_other_secrets_is_reachable_at_once() {
         };
         let network = Network::new(1);
         network.set_conditions(Conditions::default().latency(Duration::from_millis(1)));
-        let start = async |host: u8, identity| {
-            let builder = Node::builder(format!("n@10.0.0.{host}")).network(&network.host([10, 0, 0, host]));
-            builder.identity(identity).start().await.unwrap()
+        let start = async |host: u8, identity: Identity| {
+            let builder = Node::member(format!("n@10.0.0.{host}"), identity).network(&network.host([10, 0, 0, host]));
+            builder.start().await.unwrap()
         };
         let (a, b) = (start(1, own).await, start(2, first).await);
         a.connect(b.name()).await.unwrap();

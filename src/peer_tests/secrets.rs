@@ -67,7 +67,7 @@ async fn memory_after_start() {
 
     let network = Network::new(7);
     let start = async |name: &str, ip: [u8; 4], identity: Identity| {
-        Node::builder(name).identity(identity).network(&network.host(ip)).start().await.unwrap()
+        Node::member(name, identity).network(&network.host(ip)).start().await.unwrap()
     };
     let a = start("a@10.0.0.1:4370", [10, 0, 0, 1], Identity::cookie(Cookie::load(&path).unwrap())).await;
     let b = start("b@10.0.0.2:4370", [10, 0, 0, 2], Identity::cookie(Cookie::load(&path).unwrap())).await;

@@ -111,7 +111,7 @@ async fn outbound_only_node_needs_new_cookie_to_reconnect() {
     let (network, old, new) = (Network::new(9), Cookie::generate(), Cookie::generate());
     let open = node(&network, &old, "open@10.0.0.1:4370", Config::default()).await;
     let outbound =
-        Node::builder("outbound@10.0.0.2:4370").cookie(old).outbound_only().config(without_probes(Config::default()));
+        Node::member("outbound@10.0.0.2:4370", old).outbound_only().config(without_probes(Config::default()));
     let outbound = outbound.network(&network.host([10, 0, 0, 2])).start().await.unwrap();
     let mut events = Sessions::of(&outbound);
     outbound.connect(open.name()).await.unwrap();

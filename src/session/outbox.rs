@@ -182,7 +182,6 @@ pub(crate) struct Outbox {
     pub(crate) skipped: u64,
     /// Whether patient broadcasts skip the peer, because its dial has taken too long.
     pub(crate) is_unreachable: bool,
-    is_strict: bool,
     schemas: Vec<Schema>,
     schema_ids: HashMap<Schema, u64, foldhash::fast::RandomState>,
     /// Number of the lanes. If there are several, the last one is for [`Buffer::Express`].
@@ -228,7 +227,6 @@ impl Outbox {
             full: 0,
             skipped: 0,
             is_unreachable: false,
-            is_strict: config.strict_names,
             schemas: Vec::new(),
             schema_ids: HashMap::default(),
             lane_count: config.quic.message_streams,
@@ -323,7 +321,7 @@ impl Outbox {
         if id >= MAX_SCHEMAS {
             return None;
         }
-        self.schemas.push(schema.marked(self.is_strict));
+        self.schemas.push(schema.clone());
         self.schema_ids.insert(schema.clone(), id);
         Some(id)
     }

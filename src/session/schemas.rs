@@ -35,6 +35,12 @@ impl OwnType {
         Self { schema, shape, twin: OnceLock::new() }
     }
 
+    /// Returns whether its values are written as named bodies, although it reads their bincode.
+    #[inline]
+    pub(crate) fn needs_names(&self) -> bool {
+        self.shape.as_ref().is_some_and(|own| own.needs_names)
+    }
+
     /// Returns the type as which a body of this format is declared. That of named bodies is not for reading.
     #[inline]
     pub(crate) fn in_format(&'static self, format: Format) -> TypeInfo {
@@ -82,9 +88,8 @@ impl Usage<'_> {
 type RequestKey = (usize, Option<(usize, bool)>);
 
 /// Schemas and methods that this node has declared in a session.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct SentSchemas {
-    is_strict: bool,
     list: Vec<CallSchema>,
     /// Size of all declarations, in bytes.
     pub(super) size: u64,
@@ -94,10 +99,6 @@ pub(crate) struct SentSchemas {
 }
 
 impl SentSchemas {
-    pub(crate) fn new(is_strict: bool) -> Self {
-        Self { is_strict, list: Vec::new(), size: 0, requests: BTreeMap::new(), responses: BTreeMap::new() }
-    }
-
     /// Returns the reference to the schema of a type.
     pub(super) fn refer(&mut self, usage: Usage<'_>, kind: TypeInfo) -> CallSchemaRef {
         let key = |response: Option<ExpectedResponse<TypeInfo>>| {
@@ -112,7 +113,7 @@ impl SentSchemas {
         if let Some(number) = known {
             return CallSchemaRef::Indexed(*number);
         }
-        let call_schema = CallSchema { schema: kind.schema.marked(self.is_strict), ..kind.call_schema(usage) };
+        let call_schema = kind.call_schema(usage);
         let number = self.list.len() as u64 + 1;
         if number > MAX_CALL_SCHEMAS {
             return CallSchemaRef::Literal(Box::new(call_schema));

@@ -13,6 +13,7 @@ use tokio::time::sleep;
 
 use self::list_faults::ListFaults;
 use super::Shared;
+use super::type_faults::TypeFaults;
 use crate::config::{LONGEST, Role};
 use crate::error::{ConnectError, GuestRefusal};
 use crate::id::NodeName;
@@ -37,6 +38,8 @@ pub(crate) enum RoleState {
 
 #[derive(Debug)]
 pub(crate) struct GateState {
+    /// Those of its member.
+    pub(crate) type_faults: Arc<TypeFaults>,
     pub(crate) cookie: Cookie,
     /// Has the clock.
     network: Network,
@@ -82,8 +85,9 @@ pub(crate) struct Refusals {
 }
 
 impl GateState {
-    pub(crate) fn new(cookie: Cookie, network: Network, rate: Rate) -> Self {
+    pub(crate) fn new(cookie: Cookie, network: Network, rate: Rate, type_faults: Arc<TypeFaults>) -> Self {
         Self {
+            type_faults,
             cookie,
             network,
             lists: watch::Sender::default(),

@@ -67,10 +67,9 @@ impl Schema {
         Self { shape: None, ..self.clone() }
     }
 
-    /// Returns a schema of an own type with the mark for which readers do not guess, if `is_strict`.
-    pub(crate) fn marked(&self, is_strict: bool) -> Self {
-        let shape = self.shape.as_ref().map(|shape| if is_strict { shape.strict() } else { shape });
-        Self { shape: shape.cloned(), ..self.clone() }
+    /// Returns a schema of an own type as version 0.1 declares it, with or without the mark for which readers do not guess.
+    pub(crate) fn of_0_1(&self, is_strict: bool) -> Self {
+        Self { shape: self.shape.as_ref().map(|shape| shape.of_0_1(is_strict).clone()), ..self.clone() }
     }
 
     #[inline]

@@ -76,6 +76,9 @@ extract_programs() {
     manifests=($(cd "$work/programs" && find examples -name Cargo.toml))
     use_library "$work/programs" "$root" manual "${manifests[@]%/Cargo.toml}"
     # If a break affects these programs, apply its upgrade step from the changelog here, with `edit`.
+    grep -rlE --include '*.rs' '\.strict(_names)?\(\)' "$work/programs/examples" "$work/programs/manual" | while read -r file; do
+        edit "$file" 's/\.strict(_names)?\(\)//'
+    done
 }
 
 # Adds a package with a module for each block of Rust in the manual. A closure lets a block end with a result, as in rustdoc.

@@ -15,7 +15,7 @@ use tokio::task::JoinSet;
 async fn wrong_cookie_does_not_throttle_other_nodes_at_address() {
     const NODES: usize = 50;
     let cookie = Cookie::generate();
-    let start = |cookie: &Cookie| Node::builder("n@127.0.0.1:0").cookie(cookie.clone()).start();
+    let start = |cookie: &Cookie| Node::member("n@127.0.0.1:0", cookie.clone()).start();
     let hub = start(&cookie).await.unwrap();
     let neighbour = start(&cookie).await.unwrap();
     assert_eq!(neighbour.connect(hub.name()).await, Ok(hub.id()));

@@ -156,7 +156,7 @@ async fn interrupted_transfer_reports_the_time_that_it_waited() {
 fn error_of_a_call_can_be_part_of_a_message() {
     #[derive(serde::Serialize, serde::Deserialize, distribute::Message)]
     struct Failed(CallError);
-    let sent = |error| distribute::message::Envelope::with_shape(&Failed(error)).unwrap().decode::<Failed>().unwrap().0;
+    let sent = |error| distribute::message::Envelope::new(&Failed(error)).unwrap().decode::<Failed>().unwrap().0;
     for error in [CallError::Overloaded, CallError::Timeout(secs(1))] {
         assert_eq!(sent(error.clone()), error);
     }

@@ -160,9 +160,9 @@ fn seed_is_printed_as_it_is_parsed() {
 async fn error_of_misnamed_seed_shows_both_names() {
     let (log, _guard) = Log::capture(Level::INFO);
     let cookie = Cookie::generate();
-    let a = Node::builder("a@127.0.0.1:0").cookie(cookie.clone()).start().await.unwrap();
+    let a = Node::member("a@127.0.0.1:0", cookie.clone()).start().await.unwrap();
     let seed = format!("a@localhost:{}", a.name().port());
-    let b = Node::builder("b@127.0.0.1:0").cookie(cookie).join(&seed).start().await.unwrap();
+    let b = Node::member("b@127.0.0.1:0", cookie).join(&seed).start().await.unwrap();
     let report = b.join_report().timeout(secs(60)).await;
     let error = report.failed().next().unwrap().1;
     assert_matches!(error, ConnectError::WrongName { found, .. } if found == a.name());

@@ -57,33 +57,6 @@ fn every_chapter_is_listed_and_compiled() {
     }
 }
 
-/// Readers copy these programs, and without strict names a value can arrive in the wrong field.
-#[test]
-fn documented_nodes_have_strict_names() {
-    let mut documents = texts_below(&root().join("docs"), "md");
-    for package in PACKAGES.map(|package| root().join(package)) {
-        documents.push(fs::read_to_string(package.join("README.md")).unwrap());
-        documents.extend(texts_below(&package.join("src"), "rs").iter().map(|source| doc_comments(source)));
-    }
-    let nodes: Vec<_> = documents.iter().flat_map(|text| nodes_without_strict_names(text)).collect();
-    assert!(nodes.is_empty(), "use `Node::member`, or `strict_names` for a guest:\n{}\n", nodes.join("\n"));
-}
-
-#[test]
-fn nodes_without_strict_names_are_found() {
-    let source = "
-        //! Node::builder(a).start();
-        /// Node::guest(b);
-        /// Node::guest(c)
-        ///     .strict_names();
-        /// Node::member(d, cookie); `Node::builder`, `Node::guest(e)` and `.strict_names()`
-        Node::builder(f);";
-    assert_eq!(
-        nodes_without_strict_names(&doc_comments(source)),
-        ["Node::builder(a).start()", "Node::guest(b)", "Node::guest(e)"]
-    );
-}
-
 #[test]
 fn words_and_longer_paths_are_no_mention() {
     let items = BTreeSet::from(["Node::call", "Node::name", "distribute::actor"].map(str::to_owned));
@@ -142,18 +115,6 @@ fn mentions(text: &str) -> BTreeSet<String> {
         found.extend(pairs.map(|pair| pair.join("::")));
     }
     found
-}
-
-/// Returns each such builder, up to the end of its statement or of its quoted code.
-fn nodes_without_strict_names(text: &str) -> Vec<&str> {
-    let starts = text.match_indices("Node::builder(").chain(text.match_indices("Node::guest("));
-    let builders = starts.filter_map(|(start, _)| text[start..].split([';', '`']).next());
-    builders.filter(|builder| !builder.contains(".strict_names()")).collect()
-}
-
-fn doc_comments(source: &str) -> String {
-    let lines = source.split_inclusive('\n').map(str::trim_start);
-    lines.filter(|line| line.starts_with("///") || line.starts_with("//!")).collect()
 }
 
 fn public_modules(lib: &str) -> BTreeSet<String> {

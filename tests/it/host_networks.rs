@@ -40,7 +40,7 @@ async fn outbound_only_node_uses_the_address_in_its_name_while_the_host_has_it()
         return;
     }
     let cookie = Cookie::generate();
-    let builder = |name| Node::builder(name).cookie(cookie.clone()).config(Config::wan());
+    let builder = |name| Node::member(name, cookie.clone()).config(Config::wan());
     configure("address add 192.0.2.1/32 dev lo");
     let server = builder("s@192.0.2.1").start().await.unwrap();
     builder("l@192.0.2.9").start().await.unwrap_err();
@@ -67,7 +67,7 @@ async fn outbound_only_node_leaves_an_interface_that_is_down_or_unplugged() {
         return;
     }
     let cookie = Cookie::generate();
-    let builder = |name| Node::builder(name).cookie(cookie.clone()).config(Config::wan());
+    let builder = |name| Node::member(name, cookie.clone()).config(Config::wan());
     configure("address add 192.0.2.1/32 dev lo");
     configure("link add name cable type veth peer name switch");
     configure("address add 192.0.2.9/32 dev cable");
@@ -98,7 +98,7 @@ async fn failure_to_send_is_in_the_error_the_log_and_the_health() {
     ] {
         let (log, _guard) = Log::capture(Level::WARN);
         configure("address add 192.0.2.9/32 dev lo");
-        let node = Node::builder(name).cookie(Cookie::generate()).start().await.unwrap();
+        let node = Node::member(name, Cookie::generate()).start().await.unwrap();
         configure("address delete 192.0.2.9/32 dev lo");
         let target: NodeName = format!("s@{peer}").parse().unwrap();
         let failed = node.call(&target, NOTHING, ()).timeout(secs(1)).await.unwrap_err();
@@ -123,7 +123,7 @@ async fn short_failure_to_send_ends_no_session() {
     }
     let (log, _guard) = Log::capture(Level::INFO);
     let cookie = Cookie::generate();
-    let builder = |name| Node::builder(name).cookie(cookie.clone()).config(Config::wan());
+    let builder = |name| Node::member(name, cookie.clone()).config(Config::wan());
     configure("address add 192.0.2.1/32 dev lo");
     configure("address add 192.0.2.2/32 dev lo");
     let a = builder("a@192.0.2.1").start().await.unwrap();
@@ -143,8 +143,8 @@ async fn short_failure_to_send_ends_no_session() {
 async fn response_from_another_address_is_in_the_error_the_log_and_the_health() {
     let (log, _guard) = Log::capture(Level::WARN);
     let cookie = Cookie::generate();
-    let a = Node::builder("a@127.0.0.1:0").cookie(cookie.clone()).start().await.unwrap();
-    let b = Node::builder("b@127.0.0.1:0").cookie(cookie).config(Config::wan()).start().await.unwrap();
+    let a = Node::member("a@127.0.0.1:0", cookie.clone()).start().await.unwrap();
+    let b = Node::member("b@127.0.0.1:0", cookie).config(Config::wan()).start().await.unwrap();
     let inside = a.local_addr();
     let proxy = Proxy::start(Source::Other, move |_| inside).await;
     let name: NodeName = format!("a@{}", proxy.address).parse().unwrap();
@@ -160,7 +160,7 @@ async fn response_from_another_address_is_in_the_error_the_log_and_the_health() 
 #[cfg(feature = "full")]
 async fn members_behind_such_proxies_communicate_through_a_third_one() {
     let cookie = Cookie::generate();
-    let builder = |name: &str| Node::builder(name).cookie(cookie.clone()).config(Config::wan());
+    let builder = |name: &str| Node::member(name, cookie.clone()).config(Config::wan());
     let third = builder("c@127.0.0.1:0").start().await.unwrap();
     let container = async |name| {
         let inside = kit::ports::reserve_address([127, 0, 0, 1]);
@@ -180,12 +180,12 @@ async fn members_behind_such_proxies_communicate_through_a_third_one() {
 async fn node_joins_through_a_balancer_that_keeps_its_first_flow_on_the_node_itself() {
     for expects_others in [false, true] {
         let cookie = Cookie::generate();
-        let running = Node::builder("z@127.0.0.1:0").cookie(cookie.clone()).start().await.unwrap();
+        let running = Node::member("z@127.0.0.1:0", cookie.clone()).start().await.unwrap();
         let other = running.local_addr();
         let mut is_first = true;
         let select = move |sender| if std::mem::take(&mut is_first) { sender } else { other };
         let balancer = Proxy::start(Source::Dialled, select).await;
-        let builder = Node::builder("a@127.0.0.1:0").cookie(cookie).join(balancer.address.to_string());
+        let builder = Node::member("a@127.0.0.1:0", cookie).join(balancer.address.to_string());
         let builder = if expects_others { builder.bootstrap_expect(2) } else { builder };
         let node = builder.start().await.unwrap();
         within(secs(60), node.ready()).await.unwrap();

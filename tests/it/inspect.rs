@@ -178,7 +178,7 @@ async fn dead_member_is_removed_on_all_members_and_can_return() {
 async fn node_at_an_address_is_identified_without_a_session() {
     let world = World::new(9);
     let b = world.node("b", 2).await;
-    let _stranger = world.builder("stranger", 3).cookie(Cookie::generate()).start().await.unwrap();
+    let _stranger = world.with_cookie(Cookie::generate()).builder("stranger", 3).start().await.unwrap();
     let allowed = AllowList::new().name("other@10.0.0.4".parse().unwrap());
     let tool = world.builder("tool", 1).hidden().allow(allowed).start().await.unwrap();
     let identify = |hosts: &[u8]| {

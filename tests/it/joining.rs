@@ -27,7 +27,7 @@ async fn join_report_lists_connected_and_failed_seeds() {
     let one = world.node("n", 1).await;
     let two = world.builder("n", 2).join(one.name()).start().await.unwrap();
     two.ready().await.unwrap();
-    let outsider = Node::builder("n@10.0.0.3").cookie(Cookie::generate()).network(&world.network.host(ip(3)));
+    let outsider = Node::member("n@10.0.0.3", Cookie::generate()).network(&world.network.host(ip(3)));
     let _outsider = outsider.start().await.unwrap();
 
     let names = [1, 2, 3, 4, 5].map(|host| format!("n@10.0.0.{host}"));
@@ -137,7 +137,7 @@ async fn waiting_for_members_is_logged_less_and_less_often() {
 async fn warning_of_waiting_node_names_the_error_of_its_seed() {
     let world = World::new(10);
     let (log, _guard) = Log::capture(Level::WARN);
-    let outsider = Node::builder("n@10.0.0.1").cookie(Cookie::generate()).network(&world.network.host(ip(1)));
+    let outsider = Node::member("n@10.0.0.1", Cookie::generate()).network(&world.network.host(ip(1)));
     let outsider = outsider.start().await.unwrap();
     let node = world.builder("n", 2).join(outsider.name()).start().await.unwrap();
     assert!(timeout(secs(61), node.ready()).await.is_err());

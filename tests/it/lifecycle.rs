@@ -367,17 +367,16 @@ async fn ipv6_nodes_connect() {
 /// A start with invalid settings fails with a typed error.
 #[tokio::test]
 async fn start_with_invalid_settings_returns_error() {
-    let start = |name: &'static str| Node::builder(name).cookie(Cookie::generate()).start();
+    let start = |name: &'static str| Node::member(name, Cookie::generate()).start();
     assert_matches!(start("nameless").await, Err(StartError::InvalidName { .. }));
-    assert_matches!(Node::builder("a@127.0.0.1:0").start().await, Err(StartError::NoIdentity));
     let mut config = distribute::Config::default();
     config.quic.message_streams = 0;
-    let bad = Node::builder("a@127.0.0.1:0").cookie(Cookie::generate()).config(config).start().await;
+    let bad = Node::member("a@127.0.0.1:0", Cookie::generate()).config(config).start().await;
     assert_matches!(bad, Err(StartError::Config(_)));
     let first = start("a@127.0.0.1:0").await.unwrap();
-    let taken = Node::builder(first.name()).cookie(Cookie::generate()).start().await;
+    let taken = Node::member(first.name(), Cookie::generate()).start().await;
     assert_matches!(taken, Err(StartError::Bind { .. }));
-    let cluster = Node::builder("a@127.0.0.1:0").cookie(Cookie::generate()).cluster("No Such").start().await;
+    let cluster = Node::member("a@127.0.0.1:0", Cookie::generate()).cluster("No Such").start().await;
     assert_matches!(cluster, Err(StartError::InvalidName { .. }));
 }
 
@@ -386,7 +385,7 @@ async fn start_with_invalid_settings_returns_error() {
 async fn name_that_is_too_long_with_its_chosen_port_is_rejected_at_start() {
     let start = |len: usize| {
         let name = format!("{:a>len$}", "@127.0.0.1:0");
-        Node::builder(name).cookie(Cookie::generate()).start()
+        Node::member(name, Cookie::generate()).start()
     };
     let error = start(255).await.unwrap_err();
     assert_matches!(error, StartError::InvalidName { source: ParseError::TooLong { max: 255, .. }, .. });
@@ -397,15 +396,15 @@ async fn name_that_is_too_long_with_its_chosen_port_is_rejected_at_start() {
 /// The error message explains how to bind and advertise other addresses.
 #[tokio::test]
 async fn undialable_addresses_are_rejected_at_start() {
-    let valid = || Node::builder("a@127.0.0.1:0").cookie(Cookie::generate());
+    let valid = || Node::member("a@127.0.0.1:0", Cookie::generate());
     let hosts = ["0.0.0.0", "0.1.2.3", "224.0.0.1", "239.1.1.1", "255.255.255.255", "[::]", "[ff02::1]", "[fe80::1]"];
     let mapped = ["[::ffff:0.0.0.0]", "[::ffff:224.0.0.1]", "[::ffff:255.255.255.255]"];
     for host in hosts.into_iter().chain(mapped) {
         let name = format!("a@{host}:4370");
         let address: SocketAddr = format!("{host}:4370").parse().unwrap();
         let builders = [
-            Node::builder(&name).cookie(Cookie::generate()),
-            Node::builder(format!("a@{host}:0")).cookie(Cookie::generate()),
+            Node::member(&name, Cookie::generate()),
+            Node::member(format!("a@{host}:0"), Cookie::generate()),
             valid().join(&name),
             valid().advertise(address),
         ];

@@ -9,7 +9,7 @@ use kit::test_env::is_long;
 use kit::{Sessions, down, within};
 
 async fn node(name: &str, cookie: &Cookie) -> Node {
-    Node::builder(format!("{name}@127.0.0.1:0")).cookie(cookie.clone()).start().await.unwrap()
+    Node::member(format!("{name}@127.0.0.1:0"), cookie.clone()).start().await.unwrap()
 }
 
 /// Two nodes connect, and each lists the other as a peer.
@@ -154,7 +154,7 @@ async fn accepted_messages_survive_shutdown() {
 #[tokio::test]
 async fn nodes_named_by_dns_connect() {
     let cookie = Cookie::generate();
-    let start = |name: &str| Node::builder(name).cookie(cookie.clone()).start();
+    let start = |name: &str| Node::member(name, cookie.clone()).start();
     let (a, b) = (start("a@localhost:0").await.unwrap(), start("b@localhost:0").await.unwrap());
     assert_eq!(a.connect(b.name()).await, Ok(b.id()));
 }
@@ -166,7 +166,7 @@ async fn nodes_with_ipv6_addresses_connect() {
         return;
     }
     let cookie = Cookie::generate();
-    let start = |name: &str| Node::builder(name).cookie(cookie.clone()).start();
+    let start = |name: &str| Node::member(name, cookie.clone()).start();
     let (a, b) = (start("a@[::1]:0").await.unwrap(), start("b@[::1]:0").await.unwrap());
     assert_eq!(a.connect(b.name()).await, Ok(b.id()));
 }
@@ -177,7 +177,7 @@ async fn nodes_with_ipv6_addresses_connect() {
 async fn local_sends_are_bounded_in_messages_and_bytes() {
     let mut config = Config::default();
     (config.mailbox_capacity, config.flow_control.mailbox_capacity_bytes) = (10, 1_000_000);
-    let start = Node::builder("a@127.0.0.1:0").cookie(Cookie::generate()).config(config).start();
+    let start = Node::member("a@127.0.0.1:0", Cookie::generate()).config(config).start();
     let node = start.await.unwrap();
     let is_full = |error: SendError| matches!(error, SendError::Full);
 

@@ -519,7 +519,7 @@ async fn invalid_config_is_rejected_at_start() {
     ] {
         let mut config = Config::default();
         change(&mut config);
-        let error = Node::builder("n@127.0.0.1:0").cookie(Cookie::generate()).config(config).start().await;
+        let error = Node::member("n@127.0.0.1:0", Cookie::generate()).config(config).start().await;
         assert!(error.is_err());
     }
     for preset in [Config::lan(), Config::wan(), Config::local()] {

@@ -23,7 +23,7 @@ async fn node(name: &str, cookie: &Cookie) -> Node {
 }
 
 async fn node_with(name: &str, cookie: &Cookie, config: Config) -> Node {
-    let node = Node::builder(format!("{name}@127.0.0.1:0")).cookie(cookie.clone()).config(config);
+    let node = Node::member(format!("{name}@127.0.0.1:0"), cookie.clone()).config(config);
     node.start().await.unwrap()
 }
 
@@ -328,13 +328,7 @@ async fn undecodable_message_is_skipped_and_counted_once() {
     let a = node("a", &cookie).await;
     let (sender, mut reports) = mpsc::unbounded_channel();
     let hook = move |message: &UndecodableMessage| sender.send(message.clone()).unwrap();
-    let b = Node::builder("b@127.0.0.1:0")
-        .cookie(cookie)
-        .on_undecodable(hook)
-        .on_undecodable(|_| ())
-        .start()
-        .await
-        .unwrap();
+    let b = Node::member("b@127.0.0.1:0", cookie).on_undecodable(hook).on_undecodable(|_| ()).start().await.unwrap();
     let mut events = Sessions::of(&a);
     let mut inbox = b.mailbox::<Note>();
     let remote = inbox.address().bind(&a);
@@ -597,7 +591,7 @@ async fn flood_of_undecodable_messages_does_not_starve_others() {
     let hook = move |_: &UndecodableMessage| {
         counter.fetch_add(1, Ordering::Relaxed);
     };
-    let b = Node::builder("b@127.0.0.1:0").cookie(cookie).on_undecodable(hook).start().await.unwrap();
+    let b = Node::member("b@127.0.0.1:0", cookie).on_undecodable(hook).start().await.unwrap();
     let (mut same, mut other) = (b.mailbox::<Note>(), b.mailbox::<Note>());
     let flood = retype::<_, Garbled>(&same.address(), &a);
     let flooding = tokio::spawn(async move { send_all(&flood, (0..FLOOD).map(|_| Garbled)).await });

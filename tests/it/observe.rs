@@ -404,7 +404,7 @@ async fn rejected_connection_is_logged_once() {
     let (log, _guard) = Log::capture(Level::INFO);
     let a = world.node_without_probes("a", 1).await;
     let outsider =
-        world.builder("b", 2).cookie(Cookie::generate()).config(config_without_probes()).start().await.unwrap();
+        world.with_cookie(Cookie::generate()).builder("b", 2).config(config_without_probes()).start().await.unwrap();
     assert_matches!(outsider.connect(a.name()).await, Err(ConnectError::Auth(_)));
     sleep(secs(1)).await;
     let rejected = log.only("connection rejected");
@@ -485,10 +485,10 @@ async fn child() {
     let world = World::new(11);
     let (log, _guard) = Log::capture_target("", Level::TRACE);
     let cookie = || Cookie::from_passphrase(SECRET).unwrap();
-    let a = world.builder("a", 1).cookie(cookie()).start().await.unwrap();
-    let b = world.builder("b", 2).cookie(cookie()).join(a.name()).start().await.unwrap();
+    let a = world.with_cookie(cookie()).builder("a", 1).start().await.unwrap();
+    let b = world.with_cookie(cookie()).builder("b", 2).join(a.name()).start().await.unwrap();
     let other = Cookie::from_passphrase(OTHER_SECRET).unwrap();
-    let outsider = world.builder("c", 3).cookie(other).start().await.unwrap();
+    let outsider = world.with_cookie(other).builder("c", 3).start().await.unwrap();
     assert!(outsider.connect(a.name()).await.is_err());
     b.ready().await.unwrap();
 

@@ -1087,7 +1087,7 @@ async fn lookups_do_not_block() {
 #[tokio::test]
 async fn names_work_over_real_sockets() {
     let cookie = Cookie::generate();
-    let builder = |name: &str| Node::builder(format!("{name}@127.0.0.1:0")).cookie(cookie.clone());
+    let builder = |name: &str| Node::member(format!("{name}@127.0.0.1:0"), cookie.clone());
     let a = builder("a").start().await.unwrap();
     let b = builder("b").join(a.name()).start().await.unwrap();
     for node in [&a, &b] {

@@ -294,7 +294,7 @@ async fn rolling_restart_causes_no_failed_calls() {
 #[tokio::test]
 async fn rolling_restart_over_real_sockets_causes_no_failed_calls() {
     let cookie = Cookie::generate();
-    let start = |name: &str| Node::builder(name).cookie(cookie.clone());
+    let start = |name: &str| Node::member(name, cookie.clone());
     let x = start("x@127.0.0.1:0").start().await.unwrap();
     let builder =
         |name: Option<&NodeName>, _: usize| start(&name.map_or_else(|| reserve_name("n"), NodeName::to_string));

@@ -72,8 +72,8 @@ fn spawn_pending(future: impl Future<Output = ()> + Send + 'static) -> JoinHandl
 /// Starts two connected nodes of one cluster, on loopback.
 async fn pair() -> [Node; 2] {
     let cookie = Cookie::generate();
-    let a = Node::builder(reserve_name("a")).cookie(cookie.clone()).start().await.unwrap();
-    let b = Node::builder(reserve_name("b")).cookie(cookie).join(a.name()).start().await.unwrap();
+    let a = Node::member(reserve_name("a"), cookie.clone()).start().await.unwrap();
+    let b = Node::member(reserve_name("b"), cookie).join(a.name()).start().await.unwrap();
     b.ready().await.unwrap();
     for node in [&a, &b] {
         node.handle(DOUBLE, |n| async move { 2 * n }).unwrap();
@@ -246,9 +246,9 @@ async fn port_is_free_after_shutdown() {
     b.shutdown().await;
     a.shutdown().await;
     for round in 0..if is_long() { 20 } else { 8 } {
-        let start = || Node::builder(a.name()).cookie(cookie.clone());
+        let start = || Node::member(a.name(), cookie.clone());
         let node = start().start().await.unwrap_or_else(|error| panic!("start {round}: {error:?}"));
-        let peer = Node::builder("peer@127.0.0.1:0").cookie(cookie.clone()).start().await.unwrap();
+        let peer = Node::member("peer@127.0.0.1:0", cookie.clone()).start().await.unwrap();
         peer.connect(node.name()).await.unwrap();
         node.shutdown().await;
         assert!(is_free(address), "after shutdown {round}");

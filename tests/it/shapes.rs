@@ -4,15 +4,23 @@ mod calls;
 mod edits;
 mod files;
 mod guesses;
+mod losses;
 mod methods;
 mod named;
+mod nested;
+mod places;
 mod serde_types;
 mod topics;
 mod unencodable;
 mod versions;
 
-use distribute::{Config, Cookie, Message, Node};
-use kit::{World, ip, retype, start_cluster};
+use distribute::__companion::unmarked_envelope;
+use distribute::message::Envelope;
+use distribute::{Message, Node};
+use kit::{World, retype};
+
+const MISSING: &str =
+    "found no such field; if it was renamed, add `#[serde(alias)]`, and if it is new, `#[serde(default)]`";
 
 /// Adds the derives of serde and of tests to each type, and `Message` to those with the attribute `message`.
 macro_rules! types {
@@ -37,19 +45,13 @@ async fn sent<W: Message, R: Message>(value: W) -> Result<R, String> {
     sent_between(&a, &b, value).await
 }
 
-/// Like [`sent`], from a node with `strict_names`.
-async fn sent_strictly<W: Message, R: Message>(value: W) -> Result<R, String> {
-    let [a, b] = strict_and_guessing().await;
-    sent_between(&a, &b, value).await
+/// Like [`sent`], for a value that a node of version 0.1 has stored without strict names.
+fn guessed<W: Message, R: Message>(value: W) -> Result<R, String> {
+    stored_by_0_1(&value).decode().map_err(|error| error.to_string())
 }
 
-async fn strict_and_guessing() -> [Node; 2] {
-    let world = World::new(34);
-    let cookie = Cookie::generate();
-    let strict = Node::member("a@10.0.0.1", cookie.clone()).network(&world.network.host(ip(1)));
-    // Neither method resets the strict names.
-    let strict = strict.config(Config::default()).configure(|config| *config = Config::default());
-    start_cluster([strict, world.builder("b", 2).cookie(cookie)]).await.try_into().unwrap()
+fn stored_by_0_1(value: &impl Message) -> Envelope {
+    Envelope::from_bytes(unmarked_envelope(value).unwrap().to_bytes()).unwrap()
 }
 
 async fn sent_between<W: Message, R: Message>(a: &Node, b: &Node, value: W) -> Result<R, String> {

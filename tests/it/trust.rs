@@ -28,7 +28,7 @@ fn name(local: &str, host: u8) -> String {
 }
 
 fn builder(network: &Network, local: &str, host: u8, identity: impl Into<Identity>) -> NodeBuilder {
-    Node::builder(name(local, host).as_str()).identity(identity).network(&network.host(ip(host)))
+    Node::member(name(local, host).as_str(), identity).network(&network.host(ip(host)))
 }
 
 async fn start(network: &Network, local: &str, host: u8, identity: impl Into<Identity>) -> Node {
@@ -692,7 +692,7 @@ fn development_identity(node: &str) -> Identity {
 async fn development_certificates_work_with_host_names() {
     let cookie = Cookie::generate();
     let start = async |name: &str, file: &str| {
-        Node::builder(name).identity(development_identity(file).with_cookie(cookie.clone())).start().await.unwrap()
+        Node::member(name, development_identity(file).with_cookie(cookie.clone())).start().await.unwrap()
     };
     let a = start("a@127.0.0.1:0", "a@127.0.0.1").await;
     let b = start("b@localhost:0", "b@127.0.0.1_4371").await;
@@ -708,7 +708,7 @@ async fn development_certificates_work_with_node_uris() {
     let host = network.host([127, 0, 0, 1]);
     let start = async |name: &str, file: &str| {
         let identity = development_identity(file).certificate_names(CertificateNames::Uri);
-        Node::builder(name).identity(identity).network(&host).start().await
+        Node::member(name, identity).network(&host).start().await
     };
     let a = start("a@127.0.0.1", "a@127.0.0.1").await.unwrap();
     let b = start("b@127.0.0.1:4371", "b@127.0.0.1_4371").await.unwrap();

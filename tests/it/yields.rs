@@ -104,7 +104,7 @@ async fn every_operation_yields_to_the_scheduler() {
         "reload": trust.reload(Identity::cookie(other_cookie.clone())),
         "reload files": trust.reload_files(),
         "open an election": node.election("", Voters::new(1, ["a@10.0.0.1"])),
-        "start": distribute::Node::builder("no name").start(),
+        "start": distribute::Node::member("no name", Cookie::generate()).start(),
         "retry": Retry::new().attempts(1).run(|| std::future::ready(Err::<(), _>(RegistryError::Shutdown))),
     };
     assert_eq!(spinning, Vec::<&str>::new(), "these operations never yield");

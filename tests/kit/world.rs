@@ -13,7 +13,7 @@ use crate::{millis, secs, within};
 /// Nodes on one in-memory network, for tests with a paused clock.
 pub struct World {
     pub network: Network,
-    cookie: Cookie,
+    pub cookie: Cookie,
 }
 
 /// Returns the IP address of a host number.
@@ -43,20 +43,23 @@ impl World {
         world
     }
 
+    /// Returns the same network for nodes with another cookie.
+    pub fn with_cookie(&self, cookie: Cookie) -> Self {
+        Self { network: self.network.clone(), cookie }
+    }
+
     pub fn builder(&self, name: &str, host: u8) -> NodeBuilder {
         self.builder_on(&self.network.host(ip(host)), name)
     }
 
     /// Returns a builder for a node on a host of any network.
     pub fn builder_on(&self, host: &Host, name: &str) -> NodeBuilder {
-        Node::builder(format!("{name}@{}", SocketAddr::new(host.ip(), DEFAULT_PORT)))
-            .cookie(self.cookie.clone())
-            .network(host)
+        Node::member(format!("{name}@{}", SocketAddr::new(host.ip(), DEFAULT_PORT)), self.cookie.clone()).network(host)
     }
 
     /// Returns a builder for a node with another port than the default.
     pub fn builder_at(&self, name: &str, address: SocketAddr) -> NodeBuilder {
-        Node::builder(format!("{name}@{address}")).cookie(self.cookie.clone()).network(&self.network.host(address.ip()))
+        Node::member(format!("{name}@{address}"), self.cookie.clone()).network(&self.network.host(address.ip()))
     }
 
     pub async fn node(&self, name: &str, host: u8) -> Node {
@@ -70,7 +73,7 @@ impl World {
 
     /// Returns a builder for a node whose name need not contain the address of its host.
     pub fn builder_named(&self, name: &str, host: IpAddr) -> NodeBuilder {
-        Node::builder(name).cookie(self.cookie.clone()).network(&self.network.host(host))
+        Node::member(name, self.cookie.clone()).network(&self.network.host(host))
     }
 
     /// Starts a node whose host is a DNS name or an IPv6 address.

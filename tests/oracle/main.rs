@@ -1,5 +1,5 @@
-//! Compares the library with serde_json: each type of a corpus reads random values of each other one, as a node with
-//! `strict_names` writes them. `SEED` selects other values.
+//! Compares the library with serde_json: each type of a corpus reads random values of each other one.
+//! `SEED` selects other values.
 //!
 //! This is a program, because tests cannot have `panic = "abort"`. `cargo full` runs it too.
 
@@ -13,8 +13,8 @@ use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::fmt::Debug;
 
+use distribute::Message;
 use distribute::message::{Envelope, Shapes};
-use distribute::{Message, Node};
 use fastrand::Rng;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -47,7 +47,6 @@ struct Root<T> {
 impl<T: Serialize + DeserializeOwned + Send + 'static> Message for Root<T> {
     const TAG: &'static str = "root";
     const VERSION: u32 = 1;
-    const HAS_SHAPE: bool = true;
 
     fn tag() -> Cow<'static, str> {
         Self::TAG.into()
@@ -68,7 +67,7 @@ struct Case {
     templates: &'static str,
     exception: Option<Exception>,
     /// Returns `None` if the JSON is no value of the type.
-    write: fn(&str, Option<u8>, &Node) -> Option<Written>,
+    write: fn(&str, Option<u8>) -> Option<Written>,
     /// Returns the outcomes of serde_json and of the library.
     read: fn(&Written) -> (Outcome, Outcome),
 }
@@ -79,9 +78,9 @@ fn case<T: Serialize + DeserializeOwned + Debug + Send + 'static>(templates: &'s
         name: type_name::<T>(),
         templates,
         exception: None,
-        write: |json, end, node| {
+        write: |json, end| {
             let root = Root::<T> { value: serde_json::from_str(json).ok()?, end };
-            let envelope = Envelope::with_shape_on(&root, node).unwrap_or_else(|error| panic!("{json}: {error}"));
+            let envelope = Envelope::new(&root).unwrap_or_else(|error| panic!("{json}: {error}"));
             Some(Written { json: serde_json::to_string(&root.value).unwrap(), envelope })
         },
         read: |Written { json, envelope }| {
@@ -129,20 +128,17 @@ fn is_exception(writer: &Case, reader: &Case, is_named: bool, expected: &Outcome
             || reader.exception == Some(Exception::Other) && expected.is_err())
 }
 
-#[tokio::main(flavor = "current_thread", start_paused = true)]
-async fn main() {
+fn main() {
     let seed = std::env::var("SEED").map_or(1, |seed| seed.parse().unwrap());
     let random = &mut Rng::with_seed(seed);
-    let node = kit::World::new(seed).builder("a", 1).strict_names().start().await.unwrap();
     let cases = corpus::cases();
     HAS_SHAPES.set(true);
     let mut counts = BTreeMap::<_, usize>::new();
     let mut differences = BTreeMap::new();
     for writer in &cases {
         let attempts = (0..100 * VALUES).map(|_| (random_json(writer.templates, random), random.bool()));
-        let write = |(json, is_named): (String, bool)| {
-            Some(((writer.write)(&json, (!is_named).then_some(77), &node)?, is_named))
-        };
+        let write =
+            |(json, is_named): (String, bool)| Some(((writer.write)(&json, (!is_named).then_some(77))?, is_named));
         let values: Vec<_> = attempts.filter_map(write).take(VALUES).collect();
         assert_eq!(values.len(), VALUES, "the templates of {} have too few values", writer.name);
         for (written, is_named) in &values {

@@ -53,7 +53,7 @@ async fn start(name: &str, cookie: Cookie, join: Option<&str>, members: usize) -
     let mut config = Config::local();
     (config.connection.ping_interval, config.connection.liveness_timeout) = (millis(500), secs(2));
     (config.membership.probe_interval, config.membership.max_suspicion_multiplier) = (millis(400), 2);
-    let mut builder = Node::builder(name).cookie(cookie).config(config);
+    let mut builder = Node::member(name, cookie).config(config);
     if let Some(join) = join {
         builder = builder.join(join);
     }

@@ -22,7 +22,7 @@ const CHILD: &str = "DISTRIBUTE_TEST_DEATHS";
 async fn child() {
     let Ok(arguments) = std::env::var(CHILD) else { return };
     let [cookie, name, seed] = arguments.split('|').collect::<Vec<_>>()[..] else { panic!("three arguments") };
-    let node = Node::builder(name).cookie(Cookie::load(cookie).unwrap()).join(seed).start().await.unwrap();
+    let node = Node::member(name, Cookie::load(cookie).unwrap()).join(seed).start().await.unwrap();
     let (registry, mailbox, watcher) = (node.registry(), node.mailbox(), node.clone());
     let joining = node.clone();
     node.handle(WAIT, move |size| {
@@ -55,7 +55,7 @@ async fn killed_process_is_dead_on_all_members_before_a_suspicion_could_end() {
         let directory = tempfile::tempdir().unwrap();
         let file = directory.path().join("cookie");
         let cookie = Cookie::load_or_generate(&file).unwrap();
-        let node = Node::builder("parent@127.0.0.1:0").cookie(cookie).start().await.unwrap();
+        let node = Node::member("parent@127.0.0.1:0", cookie).start().await.unwrap();
         let arguments = |n| format!("{}|child{n}@127.0.0.1:0|{}", file.display(), node.name());
         let mut children: Vec<_> = (1..size).map(|n| Process::start("deaths::child", CHILD, arguments(n))).collect();
         for child in &children {

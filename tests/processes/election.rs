@@ -48,8 +48,7 @@ async fn child() {
     let Ok(arguments) = std::env::var(CHILD) else { return };
     let arguments: Vec<_> = arguments.split('|').collect();
     let [cookie, name, join, directory] = arguments[..] else { panic!("four arguments") };
-    let builder =
-        Node::builder(name).cookie(Cookie::load(cookie).unwrap()).join(join).vote_dir(directory).config(config());
+    let builder = Node::member(name, Cookie::load(cookie).unwrap()).join(join).vote_dir(directory).config(config());
     let node = builder.start().await.unwrap();
     let resource: NodeName = join.parse().unwrap();
     let losses = Arc::new(Mutex::new(Vec::new()));
@@ -122,7 +121,7 @@ impl Cluster {
     async fn new() -> Self {
         let directory = tempfile::tempdir().unwrap();
         let cookie = Cookie::load_or_generate(directory.path().join("cookie")).unwrap();
-        let node = Node::builder("resource@127.0.0.1:0").cookie(cookie).start().await.unwrap();
+        let node = Node::member("resource@127.0.0.1:0", cookie).start().await.unwrap();
         let resource = Arc::new(Mutex::new(Resource::default()));
         let written = resource.clone();
         let write = move |(by, token)| std::future::ready(written.lock().unwrap().write(by, token));

@@ -32,7 +32,7 @@ fn config() -> Config {
 }
 
 async fn start(name: &str, cookie: Cookie, join: Option<&str>, generation: Option<u64>) -> Node {
-    let mut builder = Node::builder(name).cookie(cookie).config(config());
+    let mut builder = Node::member(name, cookie).config(config());
     if let Some(join) = join {
         builder = builder.join(join);
     }

@@ -26,7 +26,7 @@ fn config() -> Config {
 }
 
 async fn node(name: &str, cookie: Cookie) -> Node {
-    Node::builder(format!("{name}@127.0.0.1:0")).cookie(cookie).config(config()).start().await.unwrap()
+    Node::member(format!("{name}@127.0.0.1:0"), cookie).config(config()).start().await.unwrap()
 }
 
 /// Entry point of the child process, not a test of its own. Runs until its standard input is closed.

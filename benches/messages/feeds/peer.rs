@@ -94,7 +94,7 @@ impl Peer {
             return (Self::Nats(nats::connect(access, false).await), String::new());
         }
         let builder =
-            Node::builder(format!("shop@{}:0", hosts::own_address())).cookie(Cookie::from_text(&setup.cookie).unwrap());
+            Node::member(format!("shop@{}:0", hosts::own_address()), Cookie::from_text(&setup.cookie).unwrap());
         let node = setup.seed.iter().fold(builder, |builder, seed| builder.join(&seed[..])).start().await.unwrap();
         node.ready().await.unwrap();
         let name = node.name().to_string();

@@ -59,6 +59,15 @@ fn add_issue(findings: &mut BTreeSet<Finding>, issue: &Issue<'_>, members: &[&st
         IssueKind::CannotSend => paths::cannot_send(subject, &issue.text.replacen("this host", "its host", 1)),
         IssueKind::WrongSource => paths::wrong_source(subject, issue.text),
         IssueKind::Outage => Finding::new(Problem, "store-outage", subject, issue.text, store::ADVICE),
+        IssueKind::TypeRejected => {
+            let advice = "Two builds disagree about this type. Correct the edit or roll it back: see \"Changing a type\" in the guide.";
+            Finding::new(Problem, "type-rejected", subject, issue.text, advice)
+        }
+        IssueKind::TypeOutdated => {
+            let advice =
+                "This is normal during an update. If it persists afterwards, see \"Changing a type\" in the guide.";
+            Finding::new(Warning, "type-outdated", subject, issue.text, advice)
+        }
         _ => {
             let advice = "The documentation of `membership::HealthIssue` explains the causes.";
             Finding::new(Warning, "reported", subject, issue.text, advice)

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use distribute::rpc::StreamSender;
 use distribute::tower::{PermissionDenied, ServedCall};
-use distribute::{Bytes, Group, Message, Node};
+use distribute::{Bytes, Group, Message};
 use distribute_entities::{Entities, MemoryStore, entity};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -106,7 +106,7 @@ fn assert_prints(cluster: &Cluster, cases: &[(&str, i32, &str)]) {
 async fn service_is_described_and_called() {
     let mut cluster = Cluster::new();
     cluster.add("a@127.0.0.1:0", "");
-    let node = cluster.join(Node::builder("b@127.0.0.1:0")).await;
+    let node = cluster.join(cluster.member("b@127.0.0.1:0")).await;
     let placed = Arc::<AtomicU32>::default();
     let guard = |call: ServedCall| if call.method() == "Shop.secret" { Err(PermissionDenied) } else { Ok(call) };
     let serving = node.serve(ShopServer::new(Orders(placed.clone()))).layer(FilterLayer::new(guard));
@@ -182,8 +182,8 @@ impl Room {
 async fn entities_are_called_listed_and_shown_if_their_host_allows() {
     let mut cluster = Cluster::new();
     cluster.add("a@127.0.0.1:0", "");
-    let owner = cluster.join(Node::builder("c@127.0.0.1:0")).await;
-    let successor = cluster.join(Node::builder("b@127.0.0.1:0")).await;
+    let owner = cluster.join(cluster.member("c@127.0.0.1:0")).await;
+    let successor = cluster.join(cluster.member("b@127.0.0.1:0")).await;
     let store = MemoryStore::new();
     Entities::<Room>::new(&owner).host(store.clone()).max_moves(0).await.unwrap();
     Entities::<Room>::new(&successor).host(store).show_state().await.unwrap();
@@ -222,7 +222,7 @@ async fn entities_are_called_listed_and_shown_if_their_host_allows() {
 async fn outbound_only_node_is_called_by_its_own_and_by_a_registered_name() {
     let mut cluster = Cluster::new();
     cluster.add("a@127.0.0.1:0", "");
-    let node = cluster.join(Node::builder("b@shop.invalid:0").bind(([127, 0, 0, 1], 0).into()).outbound_only()).await;
+    let node = cluster.join(cluster.member("b@shop.invalid:0").bind(([127, 0, 0, 1], 0).into()).outbound_only()).await;
     let placed = Arc::<AtomicU32>::default();
     node.serve(ShopServer::new(Orders(placed.clone()))).await.unwrap();
     let till = node.mailbox::<()>();
@@ -236,4 +236,49 @@ async fn outbound_only_node_is_called_by_its_own_and_by_a_registered_name() {
     assert_prints(&cluster, &cases);
     assert_eq!(placed.load(SeqCst), 4);
     assert!(!cluster.run("members").1.contains("cli-"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn doctor_fails_for_a_rejected_type_and_only_warns_of_that_of_a_guest() {
+    use distribute::guest::{GATE, GuestCredential, Revocations};
+    use distribute::{Cookie, Method, Node};
+
+    #[derive(Clone, Serialize, Deserialize, Message)]
+    #[message(tag = "order")]
+    struct Old {
+        item: u8,
+    }
+
+    #[derive(Serialize, Deserialize, Message)]
+    #[message(tag = "order")]
+    struct New {
+        item: u8,
+        coupon: String,
+    }
+
+    let mut cluster = Cluster::new();
+    cluster.add("a@127.0.0.1:0", "");
+    let server = cluster.join(cluster.member("b@127.0.0.1:0")).await;
+    let cookie = Cookie::generate();
+    let credential = GuestCredential::builder("till@shop", Duration::from_hours(24 * 30)).call("place").issue(&cookie);
+    let gate = server.gate("gate@127.0.0.1:0", cookie).start().await.unwrap();
+    gate.set_revocations(Revocations::default());
+    for node in [&server, gate.node()] {
+        node.handle_inline(Method::new("place"), |_: New| ()).unwrap();
+    }
+    let finding = |cause: &str| {
+        let finding = cluster.json("doctor").into_iter().find(|finding| finding["cause"] == cause)?;
+        assert!(["`place`", "New.coupon"].iter().all(|part| finding.to_string().contains(part)), "{finding}");
+        Some(finding["severity"].clone())
+    };
+    let place = Method::<Old, ()>::new("place");
+
+    let guest = Node::guest(credential.unwrap()).join(gate.node().name()).start().await.unwrap();
+    guest.ready().await.unwrap();
+    guest.call(GATE, place.clone(), Old { item: 1 }).await.unwrap_err();
+    assert_eq!((finding("type-outdated"), finding("type-rejected")), (Some(json!("warning")), None));
+
+    let caller = cluster.join(cluster.member("c@127.0.0.1:0")).await;
+    caller.call(server.name(), place, Old { item: 1 }).await.unwrap_err();
+    assert_eq!((finding("type-rejected"), cluster.run("doctor").0), (Some(json!("problem")), 1));
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use distribute::{Message, Node};
+use distribute::Message;
 use distribute_entities::store::Fault;
 use distribute_entities::{Entities, EntityContext, MemoryStore, StoreError, entity};
 use serde::{Deserialize, Serialize};
@@ -35,7 +35,7 @@ async fn hosts_are_listed_and_their_faults_explained() {
     cluster.add("a@127.0.0.1:0", "");
     assert!(cluster.json("entities").is_empty());
     let nodes =
-        [cluster.join(Node::builder("b@127.0.0.1:0")).await, cluster.join(Node::builder("c@127.0.0.1:0")).await];
+        [cluster.join(cluster.member("b@127.0.0.1:0")).await, cluster.join(cluster.member("c@127.0.0.1:0")).await];
     let (store, counters) = (MemoryStore::new(), nodes.each_ref().map(Entities::<Counter>::new));
     let stores = [store.connect(), store.connect()];
     for (counters, store) in counters.iter().zip(&stores) {
@@ -71,7 +71,7 @@ async fn doctor_finds_hosts_with_different_stores() {
     let mut cluster = Cluster::new();
     cluster.add("a@127.0.0.1:0", "");
     let nodes =
-        [cluster.join(Node::builder("b@127.0.0.1:0")).await, cluster.join(Node::builder("c@127.0.0.1:0")).await];
+        [cluster.join(cluster.member("b@127.0.0.1:0")).await, cluster.join(cluster.member("c@127.0.0.1:0")).await];
     let host = |node| {
         let store = MemoryStore::new();
         store.set_faults(|_| Some(Fault::Delay(Duration::from_millis(50))));

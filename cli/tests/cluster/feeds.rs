@@ -3,7 +3,7 @@
 use std::io::{BufRead, BufReader};
 use std::process::Stdio;
 
-use distribute::{Bytes, Message, Node};
+use distribute::{Bytes, Message};
 use distribute_feeds::Feed;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -36,10 +36,10 @@ async fn lag_of_subscribers_is_listed_also_for_outbound_only_publishers() {
     let mut cluster = Cluster::new();
     cluster.add("a@127.0.0.1:0", "");
     assert!(cluster.json("feeds").is_empty());
-    let office = cluster.join(Node::builder("office@127.0.0.1:0")).await;
+    let office = cluster.join(cluster.member("office@127.0.0.1:0")).await;
     let _unread = FILES.subscribe(&office, "*").await.unwrap();
     cluster.until("feeds", |rows| rows.len() == 1 && rows[0]["publisher"].is_null());
-    let till = cluster.join(Node::builder("till@127.0.0.1:0").client().outbound_only()).await;
+    let till = cluster.join(cluster.member("till@127.0.0.1:0").client().outbound_only()).await;
     let (files, _prices) = (FILES.publisher(&till).unwrap(), PRICES.publisher(&office).unwrap());
     (0..6).for_each(|_| files.publish("k", &vec![0; 1 << 20].into()).unwrap());
     cluster.until("feeds", |rows| rows.len() == 2 && rows[0]["lag"] == 2);
@@ -56,7 +56,7 @@ async fn lag_of_subscribers_is_listed_also_for_outbound_only_publishers() {
 async fn values_are_printed_only_if_the_publisher_allows_it() {
     let mut cluster = Cluster::new();
     cluster.add("a@127.0.0.1:0", "");
-    let node = cluster.join(Node::builder("b@127.0.0.1:0")).await;
+    let node = cluster.join(cluster.member("b@127.0.0.1:0")).await;
     let (prices, files) = (PRICES.publisher(&node).unwrap(), FILES.publisher(&node).unwrap());
     let secrets = Feed::new("secrets").keep_latest().publisher(&node).unwrap();
     secrets.publish("pin", &1234u32).unwrap();

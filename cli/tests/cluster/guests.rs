@@ -54,13 +54,13 @@ async fn operator_inspects_through_a_gate_until_it_is_revoked() {
     check(&cluster, "guest new ann@office --expires 1h --inspect --out ann -c gates", 0, "");
     check(&cluster, "guest new till@shop --expires 1d --call ping --out till -c gates", 0, "");
     assert!(cluster.command("members -c cookie").env("DISTRIBUTE_GUEST", "ann").output().unwrap().status.success());
-    let host = cluster.join(Node::builder("host@127.0.0.1:0")).await;
+    let host = cluster.join(cluster.member("host@127.0.0.1:0")).await;
     Queues::new(&host).host(MemoryStore::new()).await.unwrap();
     Queues::new(&host).send(Queue::new("sales"), 1, &1u32).await.unwrap();
     let prices = Feed::new("prices").publisher(&host).unwrap();
     prices.publish("tea", &1u32).unwrap();
 
-    let member = cluster.join(Node::builder("b@127.0.0.1:0")).await;
+    let member = cluster.join(cluster.member("b@127.0.0.1:0")).await;
     let builder = |member: &Node| member.gate("gate@127.0.0.1:0", Cookie::load(cluster.file("gates")).unwrap());
     let gate = builder(&member).revocation_file(cluster.file("list")).inspection();
     let gate = gate.listen_for_tunnels(([127, 0, 0, 1], 0).into()).start().await.unwrap();
@@ -204,7 +204,7 @@ fn secrets_that_the_group_can_read_need_an_option() {
 async fn doctor_reports_a_copied_credential_and_doubtful_lists() {
     let mut cluster = Cluster::new();
     cluster.add("a@127.0.0.1:0", "");
-    let member = cluster.join(Node::builder("b@127.0.0.1:0")).await;
+    let member = cluster.join(cluster.member("b@127.0.0.1:0")).await;
     let cookie = Cookie::generate();
     let copied = GuestCredential::builder("\u{feff}till@shop", None).call("ping").issue(&cookie).unwrap();
     let operator = GuestCredential::builder("ann@office", None).inspect().issue(&cookie).unwrap();

@@ -64,21 +64,17 @@ async fn child() {
         config.election.max_elections = 1;
     }
     let name = option("name").unwrap();
-    let mut builder = Node::builder(name)
-        .bind(option("bind").unwrap_or("127.0.0.1:0").parse().unwrap())
-        .cookie(Cookie::load(option("cookie").unwrap()).unwrap())
-        .config(config);
-    if let Some(names) = option("pki") {
-        let file = |file: &str| Path::new(option("cookie").unwrap()).with_file_name(file);
-        let identity = Identity::from_pem(file("ca.pem"), file(&certificate_file(name)), file("key")).unwrap();
-        builder = match names {
-            "uri" => builder.identity(identity.certificate_names(CertificateNames::Uri)),
-            "cookie" => builder.identity(identity.with_cookie(Cookie::load(file("cookie")).unwrap())),
-            list => builder
-                .identity(identity)
-                .allow(list.split(',').map(|name| name.parse().unwrap()).fold(AllowList::new(), AllowList::name)),
-        };
-    }
+    let cookie = Cookie::load(option("cookie").unwrap()).unwrap();
+    let file = |file: &str| Path::new(option("cookie").unwrap()).with_file_name(file);
+    let pki = || Identity::from_pem(file("ca.pem"), file(&certificate_file(name)), file("key")).unwrap();
+    let builder = match option("pki") {
+        None => Node::member(name, cookie),
+        Some("uri") => Node::member(name, pki().certificate_names(CertificateNames::Uri)),
+        Some("cookie") => Node::member(name, pki().with_cookie(cookie)),
+        Some(list) => Node::member(name, pki())
+            .allow(list.split(',').map(|name| name.parse().unwrap()).fold(AllowList::new(), AllowList::name)),
+    };
+    let mut builder = builder.bind(option("bind").unwrap_or("127.0.0.1:0").parse().unwrap()).config(config);
     if has("tunnels") {
         builder = builder.listen_for_tunnels(([127, 0, 0, 1], 0).into());
     }
@@ -97,8 +93,7 @@ async fn child() {
     node.ready().await.unwrap();
     let mut crowd = Vec::new();
     for n in 0..option("others").map_or(0, |count| count.parse().unwrap()) {
-        let builder =
-            Node::builder(format!("n{n}@127.0.0.1:0")).cookie(Cookie::load(option("cookie").unwrap()).unwrap());
+        let builder = Node::member(format!("n{n}@127.0.0.1:0"), Cookie::load(option("cookie").unwrap()).unwrap());
         crowd.push(builder.join(node.name()).start().await.unwrap());
     }
     node.membership().wait_for_alive(1 + crowd.len()).await.unwrap();

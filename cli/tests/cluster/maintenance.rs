@@ -110,14 +110,14 @@ async fn doctor_finds_nodes_that_restart_outside_of_the_cluster() {
 
     let [old, new] = ["cookie", "new"].map(|file| Cookie::load(cluster.file(file)).unwrap());
     let seed = &cluster.nodes[0].name;
-    let stale = Node::builder(&name).cookie(old.clone()).join(seed).start().await.unwrap();
+    let stale = Node::member(&name, old.clone()).join(seed).start().await.unwrap();
     let (status, out, _) = cluster.run("doctor -c new");
     assert!(status == 1 && out.starts_with(&format!("problem: wrong-cookie\n  {name}: ")), "{out}");
     assert!(out.contains("problems: 1,"), "{out}");
     stale.shutdown().await;
 
     // The members have never listed this name.
-    let unknown = Node::builder("c@127.0.0.1:0").cookie(old).join(seed).start().await.unwrap();
+    let unknown = Node::member("c@127.0.0.1:0", old).join(seed).start().await.unwrap();
     let deadline = Instant::now() + PATIENCE;
     while problems().is_empty() {
         assert!(Instant::now() < deadline);
@@ -126,7 +126,7 @@ async fn doctor_finds_nodes_that_restart_outside_of_the_cluster() {
     unknown.shutdown().await;
     assert_eq!(problems(), [""; 0]);
 
-    let _without_seeds = Node::builder(&name).cookie(new).start().await.unwrap();
+    let _without_seeds = Node::member(&name, new).start().await.unwrap();
     assert_finds(&problems(), "not-joined", &name, "seed");
 }
 
@@ -134,9 +134,9 @@ async fn doctor_finds_nodes_that_restart_outside_of_the_cluster() {
 async fn doctor_names_a_blocked_key_and_no_cookie() {
     let mut cluster = Cluster::new();
     cluster.add("a@127.0.0.1:0", "");
-    let member = cluster.join(Node::builder("b@127.0.0.1:0")).await;
+    let member = cluster.join(cluster.member("b@127.0.0.1:0")).await;
     let cookie = Cookie::load(cluster.file("cookie")).unwrap();
-    let blocked = Node::builder("c@127.0.0.1:0").cookie(cookie).start().await.unwrap();
+    let blocked = Node::member("c@127.0.0.1:0", cookie).start().await.unwrap();
     member.trust().block_key(blocked.trust().fingerprint()).await.unwrap();
     blocked.connect(member.name()).await.unwrap_err();
     let (_, printed, _) = cluster.run("doctor");

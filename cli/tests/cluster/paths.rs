@@ -40,7 +40,7 @@ fn absent_outbound_only_member_is_a_problem_only_if_it_is_selected() {
 #[test]
 fn response_from_another_address_is_named_for_the_tool_and_for_a_member() {
     let cluster = Cluster::new();
-    let builder = |name| Node::builder(name).cookie(Cookie::load(cluster.file("cookie")).unwrap());
+    let builder = |name| Node::member(name, Cookie::load(cluster.file("cookie")).unwrap());
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let a = runtime.block_on(builder("a@127.0.0.1:0").start()).unwrap();
     let inside = a.local_addr();
@@ -60,7 +60,7 @@ fn missing_route_is_named_for_the_tool_and_for_a_member() {
     for contact in ["192.0.2.1:4370", "a@192.0.2.1:4370"] {
         assert_finds(&cluster.json(&format!("doctor --timeout 1 -n {contact}")), "cannot-send", contact, "routes");
     }
-    let builder = Node::builder("l@127.0.1.1").cookie(Cookie::load(cluster.file("cookie")).unwrap());
+    let builder = Node::member("l@127.0.1.1", Cookie::load(cluster.file("cookie")).unwrap());
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let _node = runtime.block_on(builder.join("192.0.2.1").start()).unwrap();
     cluster.until("doctor -n 127.0.1.1", |findings| texts(findings, "cause").contains(&"cannot-send"));

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use distribute::{Bytes, Message, Node};
+use distribute::{Bytes, Message};
 use distribute_entities::{MemoryStore, Queue, Queues};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -16,7 +16,7 @@ async fn backlog_without_workers_is_listed_and_is_a_problem() {
     let mut cluster = Cluster::new();
     cluster.add("a@127.0.0.1:0", "");
     assert!(cluster.json("queues").is_empty());
-    let node = cluster.join(Node::builder("b@127.0.0.1:0")).await;
+    let node = cluster.join(cluster.member("b@127.0.0.1:0")).await;
     let queues = Queues::new(&node);
     queues.host(MemoryStore::new()).await.unwrap();
     for number in 0..5 {
@@ -45,7 +45,7 @@ async fn backlog_without_workers_is_listed_and_is_a_problem() {
 async fn dead_letters_are_listed_retried_and_deleted() {
     let mut cluster = Cluster::new();
     cluster.add("a@127.0.0.1:0", "");
-    let node = cluster.join(Node::builder("b@127.0.0.1:0")).await;
+    let node = cluster.join(cluster.member("b@127.0.0.1:0")).await;
     let queues = Queues::new(&node);
     queues.host(MemoryStore::new()).manage_dead_letters().await.unwrap();
     for number in 0..4 {
@@ -83,7 +83,7 @@ async fn dead_letters_are_listed_retried_and_deleted() {
 async fn messages_are_cancelled_and_purged() {
     let mut cluster = Cluster::new();
     cluster.add("a@127.0.0.1:0", "");
-    let node = cluster.join(Node::builder("b@127.0.0.1:0")).await;
+    let node = cluster.join(cluster.member("b@127.0.0.1:0")).await;
     let queues = Queues::new(&node);
     queues.host(MemoryStore::new()).manage_dead_letters().await.unwrap();
     queues.consumer(ORDERS, "billing").create().await.unwrap();
@@ -138,7 +138,7 @@ async fn content_of<T: Message>(
 async fn content_of_dead_letters_is_shown_on_request() {
     let mut cluster = Cluster::new();
     cluster.add("a@127.0.0.1:0", "");
-    let node = cluster.join(Node::builder("b@127.0.0.1:0")).await;
+    let node = cluster.join(cluster.member("b@127.0.0.1:0")).await;
     let queues = Queues::new(&node);
     queues.host(MemoryStore::new()).show_dead_letters().await.unwrap();
     let order = Order {

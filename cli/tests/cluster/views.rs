@@ -8,10 +8,13 @@ use serde_json::json;
 use crate::{Cluster, texts};
 
 impl Cluster {
+    pub(crate) fn member(&self, name: &str) -> NodeBuilder {
+        Node::member(name, Cookie::load(self.file("cookie")).unwrap())
+    }
+
     /// Starts a node in this process that joins the first one.
     pub(crate) async fn join(&self, builder: NodeBuilder) -> Node {
-        let cookie = Cookie::load(self.file("cookie")).unwrap();
-        let node = builder.cookie(cookie).join(&self.nodes[0].name).start().await.unwrap();
+        let node = builder.join(&self.nodes[0].name).start().await.unwrap();
         node.ready().await.unwrap();
         node
     }
@@ -21,9 +24,9 @@ impl Cluster {
 async fn finished_clients_are_only_in_the_json_and_with_all() {
     let mut cluster = Cluster::new();
     cluster.add("a@127.0.0.1:0", "");
-    let client = || Node::builder("job@127.0.0.1:0").client();
+    let client = || cluster.member("job@127.0.0.1:0").client();
     let nodes = [cluster.join(client()).await, cluster.join(client()).await];
-    let member = cluster.join(Node::builder("b@127.0.0.1:0")).await;
+    let member = cluster.join(cluster.member("b@127.0.0.1:0")).await;
     for node in [&nodes[0], &member] {
         node.shutdown().await;
     }
@@ -42,7 +45,7 @@ async fn finished_clients_are_only_in_the_json_and_with_all() {
 async fn mailboxes_have_their_names_of_all_scopes() {
     let mut cluster = Cluster::new();
     cluster.add("a@127.0.0.1:0", "");
-    let node = cluster.join(Node::builder("b@127.0.0.1:0").scope("eu")).await;
+    let node = cluster.join(cluster.member("b@127.0.0.1:0").scope("eu")).await;
     let [named, _unnamed] = [node.mailbox::<u64>(), node.mailbox()];
     node.registry().register(Name::new("orders"), &named).await.unwrap();
     node.registry().in_scope("eu").unwrap().register(Name::new("desk"), &named).await.unwrap();
@@ -57,7 +60,7 @@ async fn services_lists_methods_with_their_figures() {
     const HALVE: Method<u64, Result<u64, String>> = Method::new("halve");
     let mut cluster = Cluster::new();
     cluster.add("a@127.0.0.1:0", "managed");
-    let node = cluster.join(Node::builder("b@127.0.0.1:0").outbound_only()).await;
+    let node = cluster.join(cluster.member("b@127.0.0.1:0").outbound_only()).await;
     node.handle(HALVE, async |n| if n % 2 == 0 { Ok(n / 2) } else { Err("odd".to_owned()) }).unwrap();
     node.handle_stream(Method::new("count"), async |(): (), _: StreamSender<u64>| {}).unwrap();
     for n in 0..5 {

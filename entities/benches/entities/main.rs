@@ -95,7 +95,7 @@ struct Pair {
 impl Pair {
     async fn start(prepare: impl AsyncFnOnce(&Node) + Send + 'static) -> Self {
         let (cookie, (started, host), (stop, stopped)) = (Cookie::generate(), oneshot::channel(), oneshot::channel());
-        let builder = Node::builder("host@127.0.0.1:0").cookie(cookie.clone());
+        let builder = Node::member("host@127.0.0.1:0", cookie.clone());
         std::thread::spawn(move || {
             runtime().block_on(async {
                 let node = builder.start().await.unwrap();
@@ -105,8 +105,7 @@ impl Pair {
             })
         });
         let host = host.await.unwrap();
-        let caller =
-            Node::builder("caller@127.0.0.1:0").cookie(cookie.clone()).join(host.name()).start().await.unwrap();
+        let caller = Node::member("caller@127.0.0.1:0", cookie.clone()).join(host.name()).start().await.unwrap();
         caller.ready().await.unwrap();
         Self { caller, host, cookie, _stop: stop }
     }
@@ -265,7 +264,7 @@ const KEY_LEN: usize = 36;
 
 /// Prints the seconds and the bytes of resident memory for this many entities.
 async fn activate(count: u64) {
-    let node = Node::builder("host@127.0.0.1:0").cookie(Cookie::generate()).start().await.unwrap();
+    let node = Node::member("host@127.0.0.1:0", Cookie::generate()).start().await.unwrap();
     let counters = Entities::<Counter>::new(&node);
     counters.host(Forgetful(MemoryStore::new())).max_active(2_000_000).await.unwrap();
     counters.get("warm").add().await.unwrap();

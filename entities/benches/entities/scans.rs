@@ -13,7 +13,7 @@ use crate::timers::{Alarm, set_all};
 pub(crate) const STORE_VARIABLE: &str = "SCANNED_STORE";
 
 async fn host(store: &SqliteStore) -> Node {
-    let node = Node::builder("host@127.0.0.1:0").cookie(Cookie::generate()).start().await.unwrap();
+    let node = Node::member("host@127.0.0.1:0", Cookie::generate()).start().await.unwrap();
     Entities::<Alarm>::new(&node).host(store.clone()).await.unwrap();
     node
 }

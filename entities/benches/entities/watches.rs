@@ -23,7 +23,7 @@ pub(crate) async fn run() {
     .await;
     let mut nodes = Vec::new();
     for _ in 0..3 {
-        let builder = Node::builder("watcher@127.0.0.1:0").cookie(pair.cookie.clone());
+        let builder = Node::member("watcher@127.0.0.1:0", pair.cookie.clone());
         nodes.push(builder.join(pair.host.name()).start().await.unwrap());
     }
     let mut ratios = Vec::new();

@@ -3,6 +3,7 @@
 
 use std::marker::PhantomData;
 
+use distribute::__companion::bare_envelope;
 use distribute::error::CodecError;
 use distribute::message::Envelope;
 
@@ -21,7 +22,7 @@ impl<R> View<R> {
     pub const fn of<O: Operation>(is_equal: fn(&R, &R) -> bool) -> Self {
         Self {
             method: || O::method().name(),
-            encode_arguments: |arguments| Envelope::new(arguments.downcast_ref::<O>().expect("they belong to it")),
+            encode_arguments: |arguments| bare_envelope(arguments.downcast_ref::<O>().expect("they belong to it")),
             has_timers: O::Entity::__HAS_TIMERS,
             is_equal,
         }

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, Weak};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use distribute::__companion::Sendable;
+use distribute::__companion::{Sendable, bare_envelope};
 use distribute::error::{CallError, SendError};
 use distribute::message::Envelope;
 use distribute::{Message, Node};
@@ -146,7 +146,6 @@ struct Shared<R>(R);
 impl<R: Sendable> Message for Shared<R> {
     const TAG: &'static str = "output";
     const VERSION: u32 = 1;
-    const HAS_SHAPE: bool = true;
 }
 
 fn decode<R: Sendable>(result: &Envelope, node: &Node) -> Result<R, CallError> {
@@ -158,7 +157,7 @@ impl<R: Sendable> Source for EntityCall<R> {
         let is_refresh = !is_first && self.view.as_ref().is_some_and(|view| view.has_timers);
         let options = Options { timeout, retry: None, is_idempotent: true, is_refresh };
         let call = (self.start)(self.client.clone(), self.arguments.clone(), options);
-        Box::pin(async move { Ok(Envelope::new(&Shared(call.await?)).map_err(SendError::from)?) })
+        Box::pin(async move { Ok(bare_envelope(&Shared(call.await?)).map_err(SendError::from)?) })
     }
 
     fn is_equal(&self, one: &Envelope, other: &Envelope, node: &Node) -> bool {

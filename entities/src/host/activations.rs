@@ -7,6 +7,7 @@ use std::hash::{BuildHasher, RandomState};
 use std::task::Waker;
 use std::time::Duration;
 
+use distribute::__companion::Loss;
 use distribute::{CallContext, NodeId};
 use hashbrown::HashTable;
 use slab::Slab;
@@ -19,7 +20,7 @@ use crate::context::EntityContext;
 use crate::key::{Key, SHARDS};
 use crate::phase::Phase;
 use crate::protocol::{self, Rejection};
-use crate::store::Digest;
+use crate::store::{Digest, TimedState};
 
 pub(super) type Run = Box<dyn for<'a> FnOnce(&'a mut State, &'a EntityContext) -> BoxFuture<'a, Value> + Send>;
 
@@ -103,6 +104,14 @@ pub(super) struct Loaded {
     pub(super) state: State,
     /// Identifies the bytes of its last load or save. It is `None` if the store has no state.
     pub(super) stored: Option<Digest>,
+    /// Present if this host must not save it.
+    pub(super) partial: Option<Box<Partial>>,
+}
+
+/// A stored state with a field that this build does not know.
+pub(super) struct Partial {
+    pub(super) loss: Loss,
+    pub(super) stored: TimedState,
 }
 
 /// An entity that has become busy, and needs a runner.

@@ -22,7 +22,6 @@ use crate::queue::outbox::Outbox;
 use crate::shards::inspection::KeyRequest;
 use crate::shards::{Phases, Served, Startup, StoredKind};
 use crate::store::DynStore;
-use crate::warnings::check_strict_names;
 use crate::{LONGEST, protocol};
 
 #[derive(Clone, Copy, Debug)]
@@ -158,9 +157,6 @@ pub struct Hosting {
 
 impl Hosting {
     pub(crate) fn new<E: Entity>(node: WeakNode, store: Arc<dyn DynStore>, slot: Arc<HostSlot>) -> Self {
-        if let Some(node) = node.upgrade() {
-            check_strict_names(&node);
-        }
         let kind = Kind::of::<E>();
         let settings = Settings::default();
         let environment = Environment::new(node.upgrade().as_ref());
@@ -254,8 +250,8 @@ impl Hosting {
         self
     }
 
-    /// Reads state of a newer version, if its `readable_since` allows it. Use it for a rollback. The next save erases the
-    /// fields that this build lacks. By default, such state is refused.
+    /// Reads state of a newer version, if its `readable_since` allows it, and saves state with fields that this build does not
+    /// know. Use it for a rollback. The next save erases these fields. By default, such calls are refused.
     pub fn accept_newer_state(mut self) -> Self {
         self.settings.accepts_newer_state = true;
         self

@@ -24,7 +24,7 @@ impl Host {
         let Some(stored) = states.pop().flatten() else { return Ok(None) };
         let node = self.shards.node.upgrade().ok_or("the node has stopped")?;
         let state = Envelope::from_bytes(stored).and_then(|envelope| (self.kind.decode)(&envelope, &node));
-        let named = state.and_then(|state| write_named(|| (self.kind.encode)(&state, &node)));
+        let named = state.and_then(|state| write_named(|| (self.kind.encode)(&state)));
         named.map(Some).map_err(|error| explain(&error))
     }
 }

@@ -2,7 +2,7 @@
 
 use std::any::Any;
 
-use distribute::__companion::{as_stored, holes};
+use distribute::__companion::{Loss, as_stored, find_loss, holes};
 use distribute::Node;
 use distribute::error::CodecError;
 use distribute::message::Envelope;
@@ -24,8 +24,9 @@ pub(super) struct Kind {
     pub(super) name: &'static str,
     pub(super) version: u32,
     pub(super) create: fn() -> State,
-    pub(super) encode: fn(&State, &Node) -> Result<Envelope, CodecError>,
+    pub(super) encode: fn(&State) -> Result<Envelope, CodecError>,
     pub(super) decode: fn(&Envelope, &Node) -> Result<State, CodecError>,
+    pub(super) find_loss: fn(&Envelope, &State) -> Option<Loss>,
     pub(super) activate: for<'a> fn(&'a mut State, &'a EntityContext) -> Hook<'a>,
     pub(super) has_timers: bool,
     pub(super) times: fn(&State) -> Times,
@@ -41,8 +42,9 @@ impl Kind {
             name: E::TAG,
             version: E::VERSION,
             create: || Box::new(E::default()),
-            encode: |state, node| as_stored(|| Envelope::with_shape_on(of::<E>(state), node)),
+            encode: |state| as_stored(|| Envelope::new(of::<E>(state))),
             decode: |envelope, node| Ok(Box::new(as_stored(|| envelope.decode_on::<E>(node))?)),
+            find_loss: |envelope, state| as_stored(|| find_loss(envelope, of::<E>(state))),
             activate: |state, context| Box::pin(E::__activate(of_mut(state), context)),
             has_timers: E::__HAS_TIMERS,
             times: |state| E::__times(of(state)),

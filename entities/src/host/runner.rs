@@ -18,7 +18,7 @@ use tokio::time::{sleep, sleep_until};
 use tracing::{Instrument, Span};
 
 use self::saving::{Deferral, Snapshot, Unsaved, not_saved};
-use super::activations::{Access, Activation, Job, Loaded, Reply, Rest, reject};
+use super::activations::{Access, Activation, Job, Loaded, Partial, Reply, Rest, reject};
 use super::kind::State;
 use super::{Host, Warning};
 use crate::context::{EntityContext, RUNNING, Running};
@@ -182,12 +182,19 @@ impl Runner<'_> {
 
     /// Runs a method, and responds to it or adds it to the unsaved change.
     async fn execute(self, job: Job, entity: &mut Loaded, unsaved: &mut Unsaved) -> Result<(), Invalid> {
-        let Loaded { state, stored } = entity;
+        let Loaded { state, stored, partial } = entity;
         let Job { run, access, call, reply, .. } = job;
         let Some(context) = self.context() else {
             let _ = reply.send(Err(Rejection::Moved));
             return Ok(());
         };
+        if let Some(partial) = partial.as_deref_mut().filter(|_| access.is_mutable()) {
+            if access == Access::Timer {
+                Box::pin(self.postpone_timer(&mut partial.stored)).await;
+            }
+            let _ = reply.send(Err(self.refusal(partial)));
+            return Ok(());
+        }
         let times = self.times(state);
         let (outcome, earlier) = {
             let method = self.supervise(run(state, &context));
@@ -208,8 +215,7 @@ impl Runner<'_> {
             Stop::Timeout(reason) => Rejection::Aborted(format!("the method {reason}")),
             Stop::Lost(rejection) => rejection,
         });
-        let with_change =
-            |value| Ok((value, self.change(access, state, &context).map_err(|reason| not_saved(&reason))?));
+        let with_change = |value| Ok((value, self.change(access, state, partial.as_deref(), &context)?));
         let (value, (change, outgoing)) = match outcome.and_then(with_change) {
             Ok(done) => done,
             Err(rejection) => return self.abort([reply], &rejection),
@@ -259,15 +265,16 @@ impl Runner<'_> {
         self,
         access: Access,
         state: &State,
+        partial: Option<&Partial>,
         context: &EntityContext,
-    ) -> Result<(Option<Snapshot>, Outgoing), String> {
-        let outgoing = self.take_outgoing(context)?;
-        let snapshot = if context.is_deleted() {
-            Some(Snapshot::default())
-        } else if access.is_mutable() || !outgoing.is_empty() {
-            Some(self.snapshot(state, context)?)
-        } else {
-            None
+    ) -> Result<(Option<Snapshot>, Outgoing), Rejection> {
+        let outgoing = self.take_outgoing(context).map_err(|reason| not_saved(&reason))?;
+        let needs_save = access.is_mutable() || !outgoing.is_empty();
+        let snapshot = match partial {
+            Some(partial) if needs_save || context.is_deleted() => return Err(self.refusal(partial)),
+            _ if context.is_deleted() => Some(Snapshot::default()),
+            _ if needs_save => Some(self.snapshot(state).map_err(|reason| not_saved(&reason))?),
+            _ => None,
         };
         Ok((snapshot, outgoing))
     }

@@ -271,7 +271,7 @@ async fn run_next(host: &Host, started: &Started, state: &mut State, context: &E
     let is_forced = due > context.now();
     Span::current().record("method", timer);
     host.timers.runs.fetch_add(1, Ordering::Relaxed);
-    let encode = |state: &State| (host.kind.encode)(state, context.node()).ok();
+    let encode = |state: &State| (host.kind.encode)(state).ok();
     let before = encode(state);
     let result = (host.kind.run_timer)(state, timer, context).await;
     let is_done = context.is_deleted() || !(host.kind.times)(state).contains(&times[at]);

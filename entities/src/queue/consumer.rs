@@ -6,6 +6,7 @@ use std::marker::PhantomData;
 use std::sync::Arc;
 use std::time::Duration;
 
+use distribute::__companion::report_undecodable;
 use distribute::Message;
 use distribute::message::Envelope;
 
@@ -151,9 +152,12 @@ impl<T: Message> Consumer<T> {
         F: Future<Output = Result<(), E>> + Send + 'static,
         E: Into<Box<dyn Error + Send + Sync>>,
     {
+        let subject = format!("a job of the type `{}`", T::tag());
         let handler: Handler = Arc::new(move |job: Job<Envelope>, node| {
             let Job { value, key, id, position, attempt } = job;
-            let work = handler.clone()(Job { value: decode(&value, node)?, key, id, position, attempt });
+            let report = |error: &_| node.into_iter().for_each(|node| report_undecodable(node, &subject, error));
+            let work =
+                handler.clone()(Job { value: decode(&value, node).inspect_err(report)?, key, id, position, attempt });
             Ok(Box::pin(async move { work.await.map_err(Into::into) }))
         });
         worker::run(self.untyped.clone(), self.settings, handler)

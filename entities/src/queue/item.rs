@@ -13,7 +13,6 @@ use super::name::SectionKey;
 use super::{Queue, QueueError};
 use crate::key::{Key, MAX_KEY_LEN};
 use crate::store::digest;
-use crate::warnings::check_strict_names;
 
 /// Maximum size of an encoded message without its header, in bytes.
 const MAX_BODY_SIZE: usize = 1 << 20;
@@ -125,10 +124,7 @@ impl Item {
         message: &T,
         node: Option<&Node>,
     ) -> Result<(SectionKey, Self), QueueError> {
-        let envelope = as_stored(|| match node {
-            Some(node) => Envelope::with_shape_on(message, node),
-            None => Envelope::with_shape(message),
-        })?;
+        let envelope = as_stored(|| Envelope::new(message))?;
         // A type may reject a value that it has written, which no worker could then handle.
         decode::<T>(&envelope, None)?;
         let item = Self::new(Key::format(key), envelope, node)?;
@@ -136,9 +132,6 @@ impl Item {
     }
 
     fn new(key: Key, envelope: Envelope, node: Option<&Node>) -> Result<Self, QueueError> {
-        if let Some(node) = node {
-            check_strict_names(node);
-        }
         check_key(&key)?;
         let body = envelope.body().clone();
         let header = envelope.with_body(Bytes::new()).to_bytes();

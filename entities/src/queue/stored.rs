@@ -23,7 +23,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
 
-use distribute::__companion::as_stored;
+use distribute::__companion::{as_stored, bare_envelope};
 use distribute::message::Envelope;
 use distribute::{Bytes, Message, NodeId};
 use serde::{Deserialize, Serialize};
@@ -389,7 +389,7 @@ fn checksum(name: &str, envelope: &[u8]) -> Digest {
 
 /// Encodes a value with its checksum.
 pub(super) fn seal(name: &str, value: &impl Message) -> Bytes {
-    let envelope = as_stored(|| Envelope::new(value)).expect("its fields are plain values").to_bytes();
+    let envelope = as_stored(|| bare_envelope(value)).expect("its fields are plain values").to_bytes();
     [&envelope[..], &checksum(name, &envelope)].concat().into()
 }
 

@@ -10,8 +10,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use distribute::__companion::unmarked_envelope;
 use distribute::membership::{MemberState, Membership};
-use distribute::message::Envelope;
 use distribute::{Bytes, NodeId};
 
 use crate::error::StoreError;
@@ -63,7 +63,7 @@ impl Rows<'_> {
         // Rounded up, because the others must wait at least as long as the lease lasts.
         let lease_ms = lease_duration.as_nanos().div_ceil(1_000_000) as u32;
         let host = StoredHost { node: self.node.clone(), status: status.into(), lease_ms, state_version, epochs };
-        Envelope::with_shape(&host).expect("its fields are plain values").to_bytes()
+        unmarked_envelope(&host).expect("its fields are plain values").to_bytes()
     }
 
     /// Fails if a row is unreadable, because its host may still serve shards.

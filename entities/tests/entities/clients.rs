@@ -22,7 +22,7 @@ async fn shop(cluster: &Cluster) -> Node {
         cluster.network.set_conditions_between(ip(SHOP), ip(server), path.clone());
         cluster.network.set_conditions_between(ip(server), ip(SHOP), path.clone());
     }
-    let builder = Node::builder(format!("shop@{}", ip(SHOP))).cookie(cluster.cookie.clone()).client();
+    let builder = Node::member(format!("shop@{}", ip(SHOP)), cluster.cookie.clone()).client();
     builder.network(&cluster.network.host(ip(SHOP))).join(cluster.seed.name()).start().await.unwrap()
 }
 

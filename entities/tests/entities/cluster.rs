@@ -60,7 +60,7 @@ impl Cluster {
     pub(crate) async fn on(network: Network, store: MemoryStore, number: u8) -> Self {
         network.set_conditions(Conditions::default().latency(millis(1)));
         let (cookie, host) = (Cookie::generate(), network.host(ip(number)));
-        let seed = Node::builder(format!("seed@{}", ip(number))).cookie(cookie.clone()).network(&host);
+        let seed = Node::member(format!("seed@{}", ip(number)), cookie.clone()).network(&host);
         let seed = seed.start().await.unwrap();
         let logs = Entities::new(&seed);
         Self {
@@ -109,7 +109,7 @@ impl Cluster {
 
     /// Starts a node that hosts nothing.
     pub(crate) async fn node(&self, number: u8) -> Node {
-        let builder = Node::builder(format!("n{number}@{}", ip(number))).cookie(self.cookie.clone());
+        let builder = Node::member(format!("n{number}@{}", ip(number)), self.cookie.clone());
         let node = builder.network(&self.network.host(ip(number))).join(self.seed.name()).start().await.unwrap();
         node.ready().await.unwrap();
         node

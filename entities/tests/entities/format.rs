@@ -57,7 +57,7 @@ pub(crate) async fn opens_format_1(store: impl Store + Clone) {
     let later = Reordered { mode: lobby().mode, lines: vec![("hello".to_owned(), 300)] };
     assert_eq!(Envelope::from_bytes(stored).unwrap().decode(), Ok(later));
 
-    let node = Node::builder("a@127.0.0.1:0").cookie(Cookie::generate()).start().await.unwrap();
+    let node = Node::member("a@127.0.0.1:0", Cookie::generate()).start().await.unwrap();
     let rooms = Entities::<Room>::new(&node);
     rooms.host(store).await.unwrap();
     let replace = |key| rooms.get(key).replace(Room::default()).timeout(secs(60));
@@ -70,7 +70,7 @@ pub(crate) async fn opens_format_1(store: impl Store + Clone) {
 #[tokio::test(start_paused = true)]
 async fn hosts_write_the_bytes_of_format_1() {
     let (cluster, store) = (Cluster::new().await, MemoryStore::new());
-    let builder = Node::builder("old@10.0.0.1").cookie(Cookie::generate()).generation(7);
+    let builder = Node::member("old@10.0.0.1", Cookie::generate()).generation(7);
     let node = builder.network(&cluster.network.host([10, 0, 0, 1])).start().await.unwrap();
     let rooms = Entities::<Room>::new(&node);
     rooms.host(store.clone()).lease_duration(millis(500)).await.unwrap();
@@ -98,7 +98,7 @@ fn keys_keep_their_shards_and_fill_all_evenly() {
 
 #[test]
 fn envelope_with_a_shape_survives_any_truncation_or_changed_byte() {
-    let envelope = Envelope::with_shape(&lobby()).unwrap();
+    let envelope = Envelope::new(&lobby()).unwrap();
     let bytes = envelope.to_bytes();
     assert_eq!(Envelope::from_bytes(bytes.clone()), Ok(envelope));
     let read = |bytes: Bytes| -> Result<Room, CodecError> { Envelope::from_bytes(bytes)?.decode() };

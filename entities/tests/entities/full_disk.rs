@@ -62,7 +62,7 @@ impl Disk {
 }
 
 async fn start() -> Node {
-    Node::builder("a@127.0.0.1:0").cookie(Cookie::generate()).start().await.unwrap()
+    Node::member("a@127.0.0.1:0", Cookie::generate()).start().await.unwrap()
 }
 
 /// Sends messages whose keys are their numbers, and returns how many were accepted.

@@ -50,7 +50,7 @@ async fn control(command: &str) {
 
 /// Starts a node that is the only host.
 async fn host(store: PostgresStore) -> (Node, Entities<Log>) {
-    let node = Node::builder("a@127.0.0.1:0").cookie(Cookie::generate()).start().await.unwrap();
+    let node = Node::member("a@127.0.0.1:0", Cookie::generate()).start().await.unwrap();
     let logs = Entities::<Log>::new(&node);
     logs.host(store).await.unwrap();
     (node, logs)
@@ -100,7 +100,7 @@ async fn host_waits_for_a_late_server_but_not_for_a_missing_database() {
     let closed = TcpSocket::new_v4().unwrap();
     closed.bind(([127, 0, 0, 1], 0).into()).unwrap();
     let proxy = proxy::Proxy::start(closed.local_addr().unwrap().port()).await;
-    let node = Node::builder("a@127.0.0.1:0").cookie(Cookie::generate()).start().await.unwrap();
+    let node = Node::member("a@127.0.0.1:0", Cookie::generate()).start().await.unwrap();
     let logs = Entities::<Log>::new(&node);
     let host = |url: &str| logs.host(PostgresStore::connect_lazy(url).unwrap()).wait_for_store().into_future();
     assert!(host(&format!("{}_missing", server())).await.unwrap_err().is_permanent());

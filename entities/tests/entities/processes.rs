@@ -23,7 +23,7 @@ const OPTIONS: &str = "ENTITIES_TEST_NODE";
 async fn child() {
     let Ok(options) = std::env::var(OPTIONS) else { return };
     let [name, cookie, seed, role, store] = options.lines().collect::<Vec<_>>()[..] else { panic!("{options}") };
-    let node = Node::builder(name).cookie(Cookie::load(cookie).unwrap()).join(seed).start().await.unwrap();
+    let node = Node::member(name, Cookie::load(cookie).unwrap()).join(seed).start().await.unwrap();
     node.ready().await.unwrap();
     let logs = Entities::<Log>::new(&node);
     if role == "server" {
@@ -48,7 +48,7 @@ impl Parent {
     async fn new() -> Self {
         let directory = tempfile::tempdir().unwrap();
         let cookie = Cookie::load_or_generate(directory.path().join("cookie")).unwrap();
-        Self { directory, node: Node::builder("test@127.0.0.1:0").cookie(cookie).start().await.unwrap() }
+        Self { directory, node: Node::member("test@127.0.0.1:0", cookie).start().await.unwrap() }
     }
 
     fn file(&self, name: &str) -> String {

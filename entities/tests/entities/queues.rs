@@ -87,7 +87,7 @@ async fn send_all(sends: impl Iterator<Item = Sending>) {
 async fn node_with_limit(cluster: &Cluster, number: u8, max_message_size: usize) -> Node {
     let mut config = Config::default();
     config.max_message_size = max_message_size;
-    let builder = Node::builder(format!("small@{}", ip(number))).cookie(cluster.cookie.clone()).config(config);
+    let builder = Node::member(format!("small@{}", ip(number)), cluster.cookie.clone()).config(config);
     let node = builder.network(&cluster.network.host(ip(number))).join(cluster.seed.name()).start().await.unwrap();
     node.ready().await.unwrap();
     node

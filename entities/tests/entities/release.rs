@@ -161,7 +161,7 @@ async fn shutdown_completes_the_main_file_and_closes_files_and_ports() {
             let path = directory.path().join("store.db");
             let store = SqliteStore::open(&path).await.unwrap();
             let _clone = has_clone.then(|| store.clone());
-            let node = Node::builder(kit::ports::reserve_name("a")).cookie(Cookie::generate()).start().await.unwrap();
+            let node = Node::member(kit::ports::reserve_name("a"), Cookie::generate()).start().await.unwrap();
             let gate = node.gate(kit::ports::reserve_name("gate"), Cookie::generate()).start().await.unwrap();
             let logs = Entities::<Log>::new(&node);
             match user {
@@ -193,7 +193,7 @@ async fn shutdown_completes_the_main_file_and_closes_files_and_ports() {
 fn end_of_the_runtime_closes_the_store() {
     let directory = tempfile::tempdir().unwrap();
     let _node = tokio::runtime::Runtime::new().unwrap().block_on(async {
-        let node = Node::builder("a@127.0.0.1:0").cookie(Cookie::generate()).start().await.unwrap();
+        let node = Node::member("a@127.0.0.1:0", Cookie::generate()).start().await.unwrap();
         let store = SqliteStore::open(directory.path().join("store.db")).await.unwrap();
         Entities::<Log>::new(&node).host(store.clone()).await.unwrap();
         Queues::new(&node).host(store).await.unwrap();

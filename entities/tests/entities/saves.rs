@@ -77,7 +77,7 @@ async fn only_state_that_differs_from_the_store_is_written() {
     assert_eq!([saves_of_bid("a", 4).await, saves_of_bid("hooked", 0).await], [0, 1]);
 
     // The body is the same in both shapes.
-    let narrow = Envelope::with_shape(&NarrowLot { best: 5, text: String::new() }).unwrap().to_bytes();
+    let narrow = Envelope::new(&NarrowLot { best: 5, text: String::new() }).unwrap().to_bytes();
     cluster.store.save("test.lot", &[write("narrow", 1, 0, Some(narrow))]).await.unwrap();
     assert_eq!([saves_of_bid("narrow", 0).await, saves_of_bid("narrow", 0).await], [1, 0]);
 
@@ -170,7 +170,7 @@ async fn batches_fit_the_messages_of_the_host_and_of_the_server() {
         let cluster = Cluster::new().await;
         let mut config = Config::default();
         config.max_message_size = 128 * 1024;
-        let builder = Node::builder("small@10.0.0.1").cookie(cluster.cookie.clone()).config(config);
+        let builder = Node::member("small@10.0.0.1", cluster.cookie.clone()).config(config);
         let small = builder.network(&cluster.network.host(ip(1))).join(cluster.seed.name()).start().await.unwrap();
         let (server, host) = if small_serves { (&small, &cluster.seed) } else { (&cluster.seed, &small) };
         RemoteStore::serve(server, cluster.store.clone()).await.unwrap();

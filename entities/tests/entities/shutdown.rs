@@ -34,7 +34,7 @@ const DESKS: Group<ReplyTo<u8>> = Group::new("desks");
 async fn all_in_one(cluster: &Cluster, shutdown_timeout: Duration) -> Node {
     let mut config = Config::default();
     config.shutdown_timeout = shutdown_timeout;
-    let builder = Node::builder(format!("all@{}", ip(1))).cookie(cluster.cookie.clone()).config(config);
+    let builder = Node::member(format!("all@{}", ip(1)), cluster.cookie.clone()).config(config);
     let node = builder.network(&cluster.network.host(ip(1))).join(cluster.seed.name()).start().await.unwrap();
     node.ready().await.unwrap();
     RemoteStore::serve(&node, cluster.store.clone()).await.unwrap();

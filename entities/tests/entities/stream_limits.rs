@@ -27,7 +27,7 @@ fn small_budget(config: &mut Config) {
 async fn start_node(cluster: &Cluster, number: u8, configure: fn(&mut Config)) -> Node {
     let mut config = Config::default();
     configure(&mut config);
-    let builder = Node::builder(format!("n@{}", ip(number))).cookie(cluster.cookie.clone()).config(config);
+    let builder = Node::member(format!("n@{}", ip(number)), cluster.cookie.clone()).config(config);
     let node = builder.network(&cluster.network.host(ip(number))).join(cluster.seed.name()).start().await.unwrap();
     node.ready().await.unwrap();
     node

@@ -64,7 +64,7 @@ impl Site {
 pub(crate) async fn timer_survives_a_restart(store: impl Store + Clone) {
     let world = World::new();
     for is_first in [true, false] {
-        let node = Node::builder("a@127.0.0.1:0").cookie(Cookie::generate()).start().await.unwrap();
+        let node = Node::member("a@127.0.0.1:0", Cookie::generate()).start().await.unwrap();
         world.host(&node, store.clone()).await.unwrap();
         let alarm = Entities::<Alarm>::new(&node).get("a");
         if is_first {

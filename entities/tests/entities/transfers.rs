@@ -39,7 +39,7 @@ async fn store_with(keys: &[impl AsRef<str>]) -> MemoryStore {
 pub(crate) async fn application_moves_from_sqlite(target: impl Store + Clone) {
     let directory = tempfile::tempdir().unwrap();
     let source = SqliteStore::open(directory.path().join("store.db")).await.unwrap();
-    let start = async || Node::builder("a@127.0.0.1:0").cookie(Cookie::generate()).start().await.unwrap();
+    let start = async || Node::member("a@127.0.0.1:0", Cookie::generate()).start().await.unwrap();
     let world = World::new();
     let node = start().await;
     world.host(&node, source.clone()).await.unwrap();

@@ -80,7 +80,7 @@ impl Edited {
 
 /// The lease outlasts the pauses of a busy machine.
 async fn host<E: Entity>(store: impl Store, number: u8) -> (Node, Entities<E>) {
-    let node = World::new(47).builder("host", number).strict_names().start().await.unwrap();
+    let node = World::new(47).builder("host", number).start().await.unwrap();
     let entities = Entities::new(&node);
     entities.host(store).lease_duration(secs(120)).await.unwrap();
     (node, entities)

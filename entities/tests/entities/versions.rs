@@ -3,8 +3,10 @@
 use std::assert_matches;
 
 use distribute::error::{CallError, ShapesError};
-use distribute::message::Shapes;
+use distribute::membership::HealthIssue;
+use distribute::message::{Envelope, Shapes};
 use distribute::{Effect, Node};
+use distribute_entities::store::{Store, Write};
 use distribute_entities::{Entities, Entity, Hosting};
 use kit::{ip, secs, until};
 
@@ -50,7 +52,7 @@ mod edited {
     }
 
     #[derive(Serialize, Deserialize, Message)]
-    #[message(version = 2, previous = super::first::Item)]
+    #[message(version = 2, readable_since = 1, previous = super::first::Item)]
     pub(crate) struct Item {
         name: String,
         price: u64,
@@ -121,6 +123,72 @@ mod second {
     }
 }
 
+/// Three builds of one entity, whose version does not change.
+macro_rules! accounts {
+    ($($module:ident ($($option:tt)*) { $($field:tt)* })*) => {$(
+        mod $module {
+            use distribute_entities::{EntityContext, Queue};
+
+            #[derive(Default, serde::Serialize, serde::Deserialize, distribute::Message)]
+            #[message(tag = "test.account", $($option)*)]
+            pub(crate) struct Account {
+                pub(crate) visits: u32,
+                $($field)*
+            }
+
+            #[distribute_entities::entity]
+            impl Account {
+                pub(crate) fn visit(&mut self) -> u32 {
+                    self.visits += 1;
+                    self.visits
+                }
+
+                pub(crate) fn visits(&self) -> u32 {
+                    self.visits
+                }
+
+                pub(crate) fn announce(&self, context: &EntityContext) {
+                    context.send(Queue::new("visits"), "key", &self.visits).unwrap();
+                }
+            }
+        }
+    )*};
+}
+
+accounts! {
+    without_credit () {}
+    with_credit () { #[serde(default)] pub(crate) credit: u64 }
+    after_credit (removed = "credit") {}
+}
+
+#[tokio::test(start_paused = true)]
+async fn host_reads_a_state_with_an_unknown_field_and_does_not_save_it() {
+    let cluster = Cluster::new().await;
+    let state = with_credit::Account { visits: 1, credit: 500 };
+    let of_0_1 = distribute::__companion::unmarked_envelope(&state);
+    let writes = [("a", Envelope::new(&state)), ("b", Envelope::new(&state)), ("of 0.1", of_0_1)]
+        .map(|(key, state)| Write { key: key.into(), epoch: 0, sequence: 0, state: Some(state.unwrap().to_bytes()) });
+    assert_eq!(Store::save(&cluster.store, "test.account", &writes).await, Ok(vec![true; 3]));
+    let account = |key| Entities::<without_credit::Account>::new(&cluster.seed).get(key);
+    let stored = async || Store::load(&cluster.store, "test.account", &["a".into()]).await.unwrap();
+
+    let old = host::<without_credit::Account>(&cluster, 1, eager).await;
+    let before = stored().await;
+    for error in [account("a").visit().await.unwrap_err(), account("a").announce().await.unwrap_err()] {
+        assert!(error.effect() == Effect::NotDone && error.to_string().contains("`Account.credit`"), "{error}");
+    }
+    assert_eq!((account("a").visits().await, stored().await), (Ok(1), before));
+    assert_matches!(old.health().issues(), [HealthIssue::TypeRejected { is_expected: true, .. }]);
+    assert_eq!((account("of 0.1").visit().await, account("new").visit().await), (Ok(2), Ok(1)));
+
+    let rollback = host::<without_credit::Account>(&cluster, 2, Hosting::accept_newer_state).await;
+    old.shutdown().await;
+    assert_eq!(account("a").visit().await, Ok(2));
+    let _later = host::<after_credit::Account>(&cluster, 3, eager).await;
+    rollback.shutdown().await;
+    assert_eq!(account("b").visit().await, Ok(2));
+}
+
 async fn host<E: Entity>(cluster: &Cluster, number: u8, settings: fn(Hosting) -> Hosting) -> Node {
     let node = cluster.node(number).await;
     settings(Entities::<E>::new(&node).host(cluster.store.clone())).await.unwrap();
@@ -152,7 +220,7 @@ async fn s14_old_hosts_refuse_newer_state_unless_they_accept_it() {
     cluster.network.kill(ip(4));
     drop(last);
     until("the old host has all", || Entities::<first::Cart>::new(&old).stats().unwrap().shards == 1024).await;
-    let stored = async || distribute_entities::store::Store::load(&cluster.store, "test.cart", &["new".into()]).await;
+    let stored = async || Store::load(&cluster.store, "test.cart", &["new".into()]).await;
     let (before, error) = (stored().await, add(&cluster, "new").await.unwrap_err());
     assert!(
         error.effect() == Effect::NotDone && error.to_string().contains("version 2, and this host has 1"),

@@ -110,7 +110,7 @@ impl<T: Message> Feed<T> {
 /// Returns a value as the gate's own type writes it, so that no unchecked part of it reaches the members.
 fn recode<T: Message>(guest: &GuestCall, gate: &Node, envelope: &Envelope) -> Result<Envelope, String> {
     let value: T = guest.decode(gate, envelope)?;
-    Envelope::with_shape_on(&value, gate).map_err(|error| guest.refuse("value", &error))
+    Envelope::new(&value).map_err(|error| guest.refuse("value", &error))
 }
 
 struct Shared {

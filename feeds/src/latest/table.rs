@@ -1,6 +1,6 @@
 //! The values of all publishers by key, and the keys that have changed.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
 
@@ -54,10 +54,18 @@ pub(super) struct Table<T> {
 struct Publisher {
     standing: Standing,
     /// Whether it is current, and has not started to send its values again.
-    is_complete: bool,
+    is_current: bool,
     keys: Keys,
+    /// Keys whose latest values this build cannot decode.
+    unreadable: BTreeSet<Arc<str>>,
     /// Keys that it has had before it has started to send its values again, and has not sent since.
     doubtful: Keys,
+}
+
+impl Publisher {
+    fn is_complete(&self) -> bool {
+        self.is_current && self.unreadable.is_empty()
+    }
 }
 
 impl<T> Table<T> {
@@ -111,30 +119,37 @@ impl<T> Table<T> {
     pub(super) fn apply(&mut self, FeedEvent { publisher: id, change }: FeedEvent<T>, details: Details) {
         let was_complete = self.is_complete();
         let mut publisher = self.publishers.remove(&id).unwrap_or_default();
-        self.complete -= usize::from(publisher.is_complete);
+        self.complete -= usize::from(publisher.is_complete());
         self.time += 1;
         match change {
-            Change::Value { key, value } => self.insert(&id, &mut publisher, &key.into(), value, details.digest),
-            Change::Removed { key } | Change::Gap(Gap::Undecodable { key, .. }) => {
-                let key = Arc::from(key);
-                let received_at = publisher.keys.remove(&key).or_else(|| publisher.doubtful.remove(&key));
-                // Without a value, the map has skipped it.
-                self.remove(&key, received_at.unwrap_or(self.time));
+            Change::Value { key, value } => {
+                publisher.unreadable.remove(&*key);
+                self.insert(&id, &mut publisher, &key.into(), value, details.digest);
             }
-            Change::Gap(_) => publisher.is_complete = false,
+            Change::Removed { key } => {
+                publisher.unreadable.remove(&*key);
+                self.withdraw(&mut publisher, &key.into());
+            }
+            Change::Gap(Gap::Undecodable { key, .. }) => {
+                let key = Arc::from(key);
+                self.withdraw(&mut publisher, &key);
+                publisher.unreadable.insert(key);
+            }
+            Change::Gap(_) => publisher.is_current = false,
             Change::Interrupted => {
-                publisher.is_complete = false;
+                publisher.is_current = false;
                 self.set_standing(&mut publisher, Standing::Interrupted);
                 self.confirmations.end(&id);
             }
             Change::Current => {
-                publisher.is_complete = !details.lacks_latest;
+                publisher.is_current = !details.lacks_latest;
                 self.remove_doubtful(&mut publisher);
                 self.set_standing(&mut publisher, Standing::Current);
             }
             // The keys stay until the publisher is current, because it may still have them.
             Change::Cleared => {
-                publisher.is_complete = false;
+                publisher.is_current = false;
+                publisher.unreadable.clear();
                 if publisher.doubtful.len() > MAX_DOUBTFUL {
                     self.remove_doubtful(&mut publisher);
                 }
@@ -145,7 +160,7 @@ impl<T> Table<T> {
             self.remove_doubtful(&mut publisher);
             self.confirmations.end(&id);
         } else {
-            self.complete += usize::from(publisher.is_complete);
+            self.complete += usize::from(publisher.is_complete());
             self.publishers.insert(id, publisher);
         }
         self.completions += u64::from(!was_complete && self.is_complete());
@@ -167,6 +182,12 @@ impl<T> Table<T> {
             row.insert(Candidate { publisher: id.clone(), standing, received_at, confirmed_at: 0, digest, value });
         });
         publisher.keys.insert(key.clone(), received_at);
+    }
+
+    fn withdraw(&mut self, publisher: &mut Publisher, key: &Arc<str>) {
+        let received_at = publisher.keys.remove(key).or_else(|| publisher.doubtful.remove(key));
+        // Without a value, the map has skipped it.
+        self.remove(key, received_at.unwrap_or(self.time));
     }
 
     /// Removes a value, and keeps the older values of dead publishers from returning.

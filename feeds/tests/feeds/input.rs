@@ -131,6 +131,14 @@ async fn edited_type_is_read_by_name_and_an_unreadable_value_is_a_gap() {
     assert_matches!(of_other_type.next().await, Some(Err(Gap::Undecodable { .. })));
     sleep(secs(1)).await;
     assert_eq!(Vec::from_iter(map.to_map().into_keys()), ["b"]);
+    assert!(!map.is_complete(), "it lacks a key that exists");
+
+    publisher.publish("a", &Old { cents: 4, item: "tea".into(), note: None }).unwrap();
+    kit::until("the map has the readable value", || map.is_complete()).await;
+    publisher.publish("b", &Old { cents: 300, item: "tea".into(), note: None }).unwrap();
+    kit::until("the map lacks a key", || !map.is_complete()).await;
+    publisher.remove("b").unwrap();
+    kit::until("that key is gone", || map.is_complete()).await;
 }
 
 #[test]

@@ -277,8 +277,7 @@ async fn node_stops_with_its_last_handle() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn threads_that_flush_cause_no_gap_on_real_sockets() {
     let cookie = Cookie::generate();
-    let nodes =
-        start_cluster(["a", "b"].map(|name| Node::builder(format!("{name}@127.0.0.1:0")).cookie(cookie.clone()))).await;
+    let nodes = start_cluster(["a", "b"].map(|name| Node::member(format!("{name}@127.0.0.1:0"), cookie.clone()))).await;
     let publisher = TICKS.history_size(20_000).publisher(&nodes[0]).unwrap();
     let mut events = TICKS.subscribe(&nodes[1], "*").await.unwrap();
     read_until(&mut events, Current).await;

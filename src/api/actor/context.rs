@@ -119,7 +119,7 @@ impl<M: Message> ActorContext<M> {
         &self.sender
     }
 
-    /// Returns the number of broadcasts that the actor has missed since the last call, up to the current message. See
+    /// Returns the number of messages that the actor has missed since the last call, up to the current message. See
     /// [`Mailbox::take_missed`].
     pub fn take_missed(&self) -> u64 {
         self.missed.swap(0, Ordering::Relaxed)

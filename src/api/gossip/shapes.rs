@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::api::message::envelope::Envelope;
+use crate::api::message::envelope::{Envelope, bare_envelope};
 use crate::api::message::types::{Message, type_info};
 use crate::codec::shape::Declaration;
 use crate::error::CodecError;
@@ -16,14 +16,14 @@ use crate::wire::membership::Published;
 /// Maximum number of schemas that a subscription keeps with their plans.
 const MAX_SCHEMAS: usize = 8;
 
-pub(super) fn published<M: Message>(value: &M, is_strict: bool) -> Result<Published, CodecError> {
-    Ok(Published { envelope: Envelope::new(value)?.to_bytes(), shape: shape_of(type_info::<M>(), is_strict) })
+pub(super) fn published<M: Message>(value: &M) -> Result<Published, CodecError> {
+    Ok(Published { envelope: bare_envelope(value)?.to_bytes(), shape: shape_of(type_info::<M>()) })
 }
 
-fn shape_of(kind: TypeInfo, is_strict: bool) -> Bytes {
+fn shape_of(kind: TypeInfo) -> Bytes {
     // The tag of a standard type determines its shape.
     let can_change = kind.shape.as_ref().is_some_and(|own| own.shape.has_message());
-    let declared = kind.schema.marked(is_strict).shape.filter(|_| can_change);
+    let declared = kind.schema.shape.as_ref().filter(|_| can_change);
     declared.map(|shape| Bytes::copy_from_slice(shape.bytes())).unwrap_or_default()
 }
 
@@ -55,7 +55,7 @@ mod tests {
     fn declaration_is_reused_until_newer_ones_replace_it() {
         let mut known = KnownShapes::default();
         let mut open = |shape: u8| {
-            let value = Published { shape: vec![shape].into(), ..published(&7u8, false).unwrap() };
+            let value = Published { shape: vec![shape].into(), ..published(&7u8).unwrap() };
             known.open(value).unwrap().0.shape.unwrap()
         };
         let first = open(0);

@@ -58,8 +58,7 @@ impl Node {
     }
 }
 
-/// Configures and starts a gate. Created by [`Node::gate`]. The gate has the cluster name, the network and the
-/// `strict_names` of its member.
+/// Configures and starts a gate. Created by [`Node::gate`]. The gate has the cluster name and the network of its member.
 ///
 /// Requires the feature `guests`.
 ///
@@ -217,7 +216,8 @@ impl GateBuilder {
             return Err(IdentityError::InvalidGuest { reason: "only a member can have a gate".to_owned() }.into());
         }
         let network = member.shared().endpoint().ok_or(IdentityError::Shutdown)?.network().clone();
-        let state = Arc::new(GateState::new(self.cookie, network.clone(), self.rate));
+        let state =
+            Arc::new(GateState::new(self.cookie, network.clone(), self.rate, member.shared().type_faults.clone()));
         let mut file = self.revocation_file.map(|path| ListFile::new(path, state.clone()));
         if let Some(file) = &mut file {
             file.read(member.shared()).await?;

@@ -4,6 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::api::message::envelope::Envelope;
+use crate::api::message::loss::find_loss;
+use crate::api::message::reading::cause;
 use crate::api::message::types::Message;
 use crate::api::node::handle::{Node, WeakNode};
 use crate::api::rpc::CallContext;
@@ -81,11 +83,15 @@ impl GuestCall {
         &self.keys.0
     }
 
-    /// Decodes a value on the gate, which refuses addresses.
+    /// Decodes a value that the gate passes on. Refuses addresses, and fields that the gate would drop.
     pub fn decode<T: Message>(&self, gate: &Node, envelope: &Envelope) -> Result<T, String> {
-        envelope
-            .decode_on(gate)
-            .map_err(|error| self.refuse("value", &format_args!("the gate cannot decode the value: {error}")))
+        let refuse = |reason: &dyn std::fmt::Display, mut cause: String| {
+            let subject = format_args!("a value of `{}`", self.rule.subject);
+            gate.shared().record_type_fault(&subject, &mut || std::mem::take(&mut cause));
+            self.refuse("value", &format_args!("the gate cannot decode the value: {reason}"))
+        };
+        let value = envelope.decode_on(gate).map_err(|error| refuse(&error, cause(&error)))?;
+        find_loss(envelope, &value).map_or(Ok(value), |loss| Err(refuse(&loss, loss.to_string())))
     }
 
     /// Waits until the rate of the guest allows messages. Returns false at once if that would take longer than `max_delay`.

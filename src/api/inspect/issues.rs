@@ -36,6 +36,10 @@ pub enum IssueKind {
     WrongSource,
     /// [`HealthIssue::Stalled`] with `is_outage`.
     Outage,
+    /// [`HealthIssue::TypeRejected`] without `is_expected`.
+    TypeRejected,
+    /// [`HealthIssue::TypeRejected`] with `is_expected`.
+    TypeOutdated,
     /// Any other issue, including the kinds of later versions.
     #[serde(other)]
     Other,
@@ -56,6 +60,8 @@ impl IssueInfo {
                 (IssueKind::WrongSource, Vec::from_iter(peer.clone()), Some(error))
             }
             HealthIssue::Stalled { is_outage: true, .. } => (IssueKind::Outage, Vec::new(), None),
+            HealthIssue::TypeRejected { is_expected: false, .. } => (IssueKind::TypeRejected, Vec::new(), None),
+            HealthIssue::TypeRejected { is_expected: true, .. } => (IssueKind::TypeOutdated, Vec::new(), None),
             _ => (IssueKind::Other, Vec::new(), None),
         };
         Self { kind, peers, error: error.map(ConnectError::with_cause) }

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::api::message::envelope::Envelope;
+use crate::api::message::envelope::{Envelope, bare_envelope};
 use crate::api::message::types::Message;
 use crate::codec;
 use crate::error::CodecError;
@@ -55,6 +55,7 @@ pub struct Page<T> {
 impl<T: Message> Message for Page<T> {
     const TAG: &'static str = "distribute.inspection.page";
     const VERSION: u32 = 1;
+    const HAS_SHAPE: bool = false;
 
     // The default contains the Rust name of `T`, which may differ between versions. The envelopes identify the items.
     fn tag() -> Cow<'static, str> {
@@ -62,7 +63,7 @@ impl<T: Message> Message for Page<T> {
     }
 
     fn encode(&self, out: &mut Vec<u8>) -> Result<(), CodecError> {
-        let items = self.items.iter().map(Envelope::new).collect::<Result<Vec<_>, _>>()?;
+        let items = self.items.iter().map(bare_envelope).collect::<Result<Vec<_>, _>>()?;
         codec::encode(&(items, self.next.clone()), out)
     }
 

@@ -10,6 +10,7 @@ use crate::error::ConnectError;
 use crate::id::NodeId;
 use crate::proto::membership::MemberState;
 use crate::shared::path_faults::REPORT_TIME;
+use crate::shared::type_faults::TypeFault;
 use crate::shared::{Shared, StallReport};
 use crate::util::sync::lock;
 use crate::views::members::{HealthCheck, Unreachable};
@@ -168,6 +169,18 @@ pub enum HealthIssue {
         /// Address of the last such peer.
         address: SocketAddr,
     },
+    /// Within the last minute, this node has rejected a value because its own build has another type: see
+    /// [changes between builds](crate::Message#changes-between-builds).
+    #[non_exhaustive]
+    TypeRejected {
+        /// The method, mailbox, topic, feed, queue or kind of entities.
+        subject: String,
+        /// The field and the cause.
+        reason: String,
+        /// Whether a correct update can cause it: the value is from a guest, or it is a state with a field that this build
+        /// would erase. Otherwise `distribute doctor` fails.
+        is_expected: bool,
+    },
 }
 
 impl fmt::Display for HealthIssue {
@@ -192,6 +205,7 @@ impl fmt::Display for HealthIssue {
             Self::UnsupportedVersion { address } => {
                 write!(f, "no connection with the node at {address}: {}", ConnectError::UnsupportedVersion)
             }
+            Self::TypeRejected { subject, reason, .. } => write!(f, "rejected {subject}: {reason}"),
             Self::Left => f.write_str("the node has left the cluster"),
             Self::Suspected(nodes) => write!(f, "suspected members: {}", names(nodes)),
             Self::Died(nodes) => write!(f, "members declared dead within the last minute: {}", names(nodes)),
@@ -263,12 +277,25 @@ pub(crate) fn health(shared: &Shared) -> Health {
     let relayed = sessions.iter().filter_map(|session| {
         session.path_failure().map(|error| HealthIssue::Relayed { peer: session.peer.clone(), error })
     });
+    let rejected = shared.type_faults.recent().into_iter();
+    let rejected = rejected.map(|TypeFault { subject, reason, is_expected, .. }| HealthIssue::TypeRejected {
+        subject,
+        reason,
+        is_expected,
+    });
     assess(
         shared.members.health_check(REPORT_TIME),
         connected_but_dead,
         shared.members.score(),
         config.max_health_score,
-        other_issues.into_iter().flatten().chain(relayed).chain(unreached).chain(stalls(shared)).chain(faults),
+        other_issues
+            .into_iter()
+            .flatten()
+            .chain(relayed)
+            .chain(unreached)
+            .chain(stalls(shared))
+            .chain(faults)
+            .chain(rejected),
     )
 }
 
@@ -344,7 +371,7 @@ mod tests {
         let network = Network::new(1);
         let cookie = Cookie::generate();
         let node = async |name: &str, host| {
-            let builder = Node::builder(name).cookie(cookie.clone()).network(&network.host([10, 0, 0, host]));
+            let builder = Node::member(name, cookie.clone()).network(&network.host([10, 0, 0, host]));
             builder.start().await.unwrap()
         };
         let (a, b) = (node("a@10.0.0.1:4370", 1).await, node("b@10.0.0.2:4370", 2).await);

@@ -73,7 +73,7 @@ mod tests {
         let network = Network::new(1);
         let cookie = Cookie::generate();
         let node = async |name: &str, host| {
-            let builder = Node::builder(name).cookie(cookie.clone()).network(&network.host([10, 0, 0, host]));
+            let builder = Node::member(name, cookie.clone()).network(&network.host([10, 0, 0, host]));
             builder.start().await.unwrap()
         };
         let (a, z) = (node("a@10.0.0.1:4370", 1).await, node("z@10.0.0.2:4370", 2).await);

@@ -12,22 +12,27 @@ use crate::error::CodecError;
 use crate::shared::with_decoding_node;
 use crate::util::buffers::{self, MAX_SCRATCH};
 
-/// The headers of [`Envelope::with_shape_on`] for one type.
+/// The headers of [`Envelope::new`] for one type.
 #[derive(Debug)]
 pub struct BodyEncoder {
     compact: Envelope,
     named: Envelope,
+    needs_names: bool,
 }
 
 impl BodyEncoder {
     /// Creates the encoder of a type.
-    pub fn new<M: Message>(node: &Node) -> Self {
+    pub fn new<M: Message>() -> Self {
         let header = |format| {
-            let schema = type_info::<M>().in_format(format).schema.marked(node.shared().config.strict_names);
+            let schema = type_info::<M>().in_format(format).schema.clone();
             // Feeds compare headers. With AVX-512, `memcmp` is slow for the dangling pointer of `Bytes::new`.
             Envelope::from_parts(schema, Bytes::from_static(&b" "[..0]))
         };
-        Self { compact: header(Format::Compact), named: header(Format::Named) }
+        Self {
+            compact: header(Format::Compact),
+            named: header(Format::Named),
+            needs_names: type_info::<M>().needs_names(),
+        }
     }
 
     /// Passes the header and the body of a value of that type to a function. Like a send, it follows [`Message::READ_BACK`].
@@ -36,7 +41,11 @@ impl BodyEncoder {
             return Ok(then(&self.compact, body));
         }
         let mut body = buffers::take_scratch();
-        let header = match codec::encode_with(value, &mut body, M::encode, read_back::<M>()) {
+        let format = match self.needs_names && codec::encode_named(value, &mut body) {
+            true => Ok(Format::Named),
+            false => codec::encode_with(value, &mut body, M::encode, read_back::<M>()),
+        };
+        let header = match format {
             Ok(Format::Compact) => &self.compact,
             Ok(Format::Named) => &self.named,
             Err(error) => return Err(named(type_name::<M>(), error)),

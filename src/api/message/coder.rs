@@ -12,7 +12,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::reading::Decoders;
-use super::types::{Message, decoders, known_type, named, own_type, type_info};
+use super::types::{Message, body, decoders, known_type, named, own_type, type_info};
 use crate::codec::shape::{Argument, Describe, Layout, MessageLayout, Trace, UNTAGGED};
 use crate::codec::{self, BINCODE, Encoded, ReadBack};
 use crate::error::CodecError;
@@ -37,7 +37,9 @@ pub(crate) type NamedArgument = (&'static str, Cow<'static, str>, Describe);
 
 impl<M: Message> Coder<M> {
     pub fn of() -> Self {
-        Self { kind: type_info::<M>(), encode: M::into_body, decode: decoders(), is_failure: M::is_failure }
+        let kind = type_info::<M>();
+        let encode = if kind.needs_names() { |value| body(&value) } else { M::into_body };
+        Self { kind, encode, decode: decoders(), is_failure: M::is_failure }
     }
 }
 
@@ -149,9 +151,13 @@ pub trait Fallback<T: ?Sized> {
     where
         T: Sendable,
     {
-        let encode = |value: T| Encoded::new(&value, &|out| codec::encode(&value, out), ReadBack::Always);
+        let kind = untagged(TypeId::of::<Probe<T>>(), layout);
+        let encode = match kind.needs_names() {
+            true => |value: T| Encoded::named(&value).map_or_else(|| untagged_body(value), Ok),
+            false => untagged_body,
+        };
         let decode = Decoders { hot: |body, version| codec::decode(&body, version == 1), cold: |cold, _| cold.read() };
-        Coder { kind: untagged(TypeId::of::<Probe<T>>(), layout), encode, decode, is_failure: |_| false }
+        Coder { kind, encode, decode, is_failure: |_| false }
     }
 
     fn is_error() -> Option<IsFailure<T>> {
@@ -160,6 +166,10 @@ pub trait Fallback<T: ?Sized> {
 }
 
 impl<T: ?Sized> Fallback<T> for Probe<T> {}
+
+fn untagged_body<T: Sendable>(value: T) -> Result<Encoded, CodecError> {
+    Encoded::new(&value, &|out| codec::encode(&value, out), ReadBack::Always)
+}
 
 fn untagged(key: TypeId, layout: Describe) -> TypeInfo {
     known_type(key, &|| {

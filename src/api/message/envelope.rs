@@ -9,7 +9,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::api::message::types::{self, Message};
 use crate::api::node::handle::Node;
-use crate::codec::shape::{Declaration, MAX_SHAPE_SIZE};
+use crate::codec::shape::{Declaration, MAX_SHAPE_SIZE, check_definitions};
 use crate::codec::{Encoded, RAW, ReadBack};
 use crate::error::CodecError;
 use crate::shared::with_decoding_node;
@@ -19,9 +19,8 @@ use crate::wire::Schema;
 ///
 /// Use envelopes to store or forward messages without knowing their type. An envelope is itself a [`Message`], and
 /// [`to_bytes`](Self::to_bytes) returns a stable binary format. [`decode`](Self::decode) checks the tag and the
-/// version like a mailbox. An envelope of [`new`](Self::new) has no [shape](Message#changes-between-builds), so its fields
-/// are read by position: increase the version with each change of the layout. One of [`with_shape`](Self::with_shape) is
-/// read by name.
+/// version like a mailbox. An envelope contains the [shape](Message#changes-between-builds) of its type, so another build
+/// reads it by name. The shape takes about 15 bytes for each field and variant.
 ///
 /// Clones share the body, and copy only the tag.
 ///
@@ -47,28 +46,10 @@ impl Envelope {
     /// Encodes a message.
     ///
     /// # Errors
-    /// [`CodecError`] if the message cannot be encoded.
+    /// [`CodecError`] if the message cannot be encoded, or if the program has an [ambiguous version](Message#nested-versions).
     pub fn new<M: Message>(message: &M) -> Result<Self, CodecError> {
-        Self::encode_as(message, Schema::without_shape)
-    }
-
-    /// Encodes a message with the [shape](Message#changes-between-builds) of its type, so that another build reads it by
-    /// name. The shape takes about 15 bytes for each field and variant. For a type without a shape, this is
-    /// [`new`](Self::new).
-    ///
-    /// # Errors
-    /// [`CodecError`] if the message cannot be encoded.
-    pub fn with_shape<M: Message>(message: &M) -> Result<Self, CodecError> {
+        check_definitions().map_err(CodecError::encode)?;
         Self::encode_as(message, Schema::clone)
-    }
-
-    /// Like [`with_shape`](Self::with_shape), but readers make no [guesses](Message#guesses) if the node has
-    /// [`strict_names`](crate::node::NodeBuilder::strict_names).
-    ///
-    /// # Errors
-    /// [`CodecError`] if the message cannot be encoded.
-    pub fn with_shape_on<M: Message>(message: &M, node: &Node) -> Result<Self, CodecError> {
-        Self::encode_as(message, |schema| schema.marked(node.shared().config.strict_names))
     }
 
     fn encode_as<M: Message>(message: &M, declare: impl FnOnce(&Schema) -> Schema) -> Result<Self, CodecError> {
@@ -86,7 +67,6 @@ impl Envelope {
         Self { schema, body }
     }
 
-    #[cfg(feature = "macros")]
     pub(crate) fn schema(&self) -> &Schema {
         &self.schema
     }
@@ -96,8 +76,10 @@ impl Envelope {
     /// An [`Address`](crate::Address) in the message is unbound: see [`decode_on`](Self::decode_on).
     ///
     /// # Errors
-    /// [`CodecError`] if the message cannot be decoded as this type.
+    /// [`CodecError`] if the message cannot be decoded as this type, or if the program has an
+    /// [ambiguous version](Message#nested-versions).
     pub fn decode<M: Message>(&self) -> Result<M, CodecError> {
+        check_definitions().map_err(CodecError::malformed)?;
         types::decode(&self.schema, self.body.clone())
     }
 
@@ -148,8 +130,8 @@ impl Envelope {
     /// use distribute::Bytes;
     /// use distribute::message::Envelope;
     ///
-    /// let header = Envelope::with_shape(&7u64)?.with_body(Bytes::new());
-    /// let body = Envelope::with_shape(&8u64)?.body().clone();
+    /// let header = Envelope::new(&7u64)?.with_body(Bytes::new());
+    /// let body = Envelope::new(&8u64)?.body().clone();
     /// assert_eq!(header.with_body(body).decode::<u64>()?, 8);
     /// # Ok::<(), distribute::error::CodecError>(())
     /// ```
@@ -225,6 +207,16 @@ impl Envelope {
     }
 }
 
+/// Encodes a record of this library without its shape, so that it is read by position.
+pub fn bare_envelope<M: Message>(record: &M) -> Result<Envelope, CodecError> {
+    Envelope::encode_as(record, Schema::without_shape)
+}
+
+/// Encodes a record of this library with a shape that has no marks, which is a part of its stored format.
+pub fn unmarked_envelope<M: Message>(record: &M) -> Result<Envelope, CodecError> {
+    Envelope::encode_as(record, |schema| schema.of_0_1(false))
+}
+
 fn take_shape(bytes: &mut Bytes) -> Result<Arc<Declaration>, CodecError> {
     match usize::from(bytes.try_get_u16().map_err(|_| truncated())?) {
         len if len == 0 || len > MAX_SHAPE_SIZE => Err(CodecError::malformed("invalid shape")),
@@ -259,6 +251,7 @@ impl fmt::Debug for Envelope {
 impl Message for Envelope {
     const TAG: &'static str = "envelope";
     const VERSION: u32 = 1;
+    const HAS_SHAPE: bool = false;
 
     fn encode(&self, out: &mut Vec<u8>) -> Result<(), CodecError> {
         out.reserve(self.len());
@@ -311,6 +304,7 @@ mod tests {
         const TAG: &'static str = "shop.order";
         const VERSION: u32 = 300;
         const READABLE_SINCE: u32 = 2;
+        const HAS_SHAPE: bool = false;
     }
 
     const GOLDEN: &[u8] = b"\xe1\x0ashop.order\x00\x00\x01\x2c\x00\x00\x00\x02\x01\x07";

@@ -1,19 +1,36 @@
 //! Layouts of types that implement [`Message`], as the default implementation and the macros describe them.
 
-use std::any::TypeId;
+use std::any::{TypeId, type_name};
+use std::panic::catch_unwind;
+
+use bytes::Bytes;
 
 use super::coder::Nested;
 use super::reply_guard::ReplyGuard;
 use super::types::Message;
 use crate::codec::shape::{Describe, Layout, MessageLayout, Migration, Trace};
 use crate::codec::{self, Cold, Stop};
+use crate::error::CodecError;
+
+/// The body for which the default of [`Message::decode`] identifies itself.
+static PROBE: Bytes = Bytes::from_static(&[0; 64]);
+
+pub(super) fn check_for_probe<M>(body: &Bytes) -> Result<(), CodecError> {
+    if std::ptr::eq(body, &PROBE) { Err(CodecError::encode(type_name::<M>())) } else { Ok(()) }
+}
+
+/// Returns whether the bodies of a type are the bincode that its shape describes.
+fn has_default_decoder<M: Message>() -> bool {
+    catch_unwind(|| M::decode(&PROBE, 0).err()).is_ok_and(|error| error == check_for_probe::<M>(&PROBE).err())
+}
 
 impl Layout {
     /// Returns the layout of a type that implements `Message` by hand, so it may override `migrate`.
     pub(super) fn manual<M: Message>() -> Self {
         let migration =
             if const { M::VERSION > 1 } { Some(Migration { convert: convert::<M>, previous: None }) } else { None };
-        Self::Message(Box::new(MessageLayout { migration, ..message::<M>(Some(Trace::of::<M>())) }))
+        let has_shape = M::HAS_SHAPE && has_default_decoder::<M>();
+        Self::Message(Box::new(MessageLayout { migration, has_shape, ..message::<M>(Some(Trace::of::<M>())) }))
     }
 
     /// Returns the layout of a type with a derived implementation.
@@ -48,6 +65,20 @@ impl Layout {
         self.changed(&|layout| layout.defaults = defaults)
     }
 
+    /// Adds the paths of the fields and variants that the type no longer has.
+    pub fn with_removed(self, paths: &'static [&'static str]) -> Self {
+        self.changed(&|layout| layout.removed = paths)
+    }
+
+    /// States whether a reader may mistake this version for an earlier one.
+    pub fn with_same_fields(self, has_same_fields: bool) -> Self {
+        self.changed(&|layout| layout.has_same_fields = has_same_fields)
+    }
+
+    pub(super) fn has_shape(&self) -> bool {
+        !matches!(self, Self::Message(layout) if !layout.has_shape)
+    }
+
     fn changed(mut self, change: &dyn Fn(&mut MessageLayout)) -> Self {
         if let Self::Message(layout) = &mut self {
             change(layout);
@@ -58,6 +89,7 @@ impl Layout {
 
 fn message<M: Message>(trace: Option<Trace>) -> MessageLayout {
     MessageLayout {
+        tag: M::TAG,
         has_shape: M::HAS_SHAPE,
         version: M::VERSION,
         combined_version: M::VERSION,

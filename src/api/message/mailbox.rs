@@ -43,7 +43,6 @@ use crate::wire::directory::monitor;
 impl<M: Message> Message for Address<M> {
     const TAG: &'static str = "address";
     const VERSION: u32 = 1;
-    const HAS_SHAPE: bool = true;
 
     fn tag() -> Cow<'static, str> {
         Cow::Owned(format!("address<{}>", M::tag()))
@@ -187,7 +186,8 @@ impl<M: Message> Mailbox<M> {
         self.reader.undecodable
     }
 
-    /// Returns the number of broadcasts that this mailbox has missed since the last call.
+    /// Returns the number of messages that this mailbox has missed since the last call: lost broadcasts, and messages that it
+    /// could not [decode](Self::undecodable). Calls do not count, because their callers get an error.
     ///
     /// A gap counts when the next message of its sending node is read. After each receive, the result is thus the number
     /// of that node's broadcasts that are missing directly before the message. They were

@@ -65,10 +65,10 @@ impl<T> Decoders<T> {
 /// Way in which an own type reads the bodies of one sender.
 #[derive(Clone, Copy)]
 pub(crate) struct Reading<'a> {
-    plan: Option<&'a Plan>,
-    format: Format,
+    pub(super) plan: Option<&'a Plan>,
+    pub(super) format: Format,
     /// Version with which the body is decoded.
-    version: u32,
+    pub(super) version: u32,
 }
 
 impl<'a> Reading<'a> {
@@ -112,7 +112,7 @@ impl<'a> Reading<'a> {
     /// Reports the guesses of the plan. Returns whether the hot decoder reads the body.
     fn start(self) -> bool {
         let Some(plan) = self.plan else { return false };
-        if plan.has_guesses() {
+        if plan.has_guesses(self.format) {
             guesses::report(plan);
         }
         plan.is_positional && self.format == Format::Compact
@@ -128,9 +128,9 @@ impl<'a> Reading<'a> {
     }
 }
 
-/// Returns whether a schema is that of an own type, with or without the mark of a strict node.
+/// Returns whether a schema is that of an own type, from this version of the library or from 0.1.
 fn is_own(sent: &Schema, own: &Schema) -> bool {
-    sent == own || *sent == own.marked(true)
+    sent == own || *sent == own.of_0_1(true) || *sent == own.of_0_1(false)
 }
 
 /// Decodes a body as an own type, after checking its schema.
@@ -139,6 +139,14 @@ pub(crate) fn read(sent: &Schema, own: TypeInfo, body: Bytes, slot: &mut dyn Slo
         return slot.hot(body, sent.version);
     }
     Reading::of(sent, own)?.decode(body, slot)
+}
+
+/// Returns the text of an error for a log, without values.
+pub(crate) fn cause(error: &CodecError) -> String {
+    match error {
+        CodecError::Malformed(_) | CodecError::Encode(_) | CodecError::Tag { .. } => error.kind().to_owned(),
+        error => error.to_string(),
+    }
 }
 
 /// A body that an own type has not read.
@@ -153,12 +161,8 @@ impl Unread<'_> {
     /// Returns the cause for a log, without values. It may decode the body again.
     #[cold]
     pub(crate) fn cause(&mut self, error: &CodecError) -> String {
-        let kind = error.kind();
-        match error {
-            CodecError::Malformed(_) => self.path().map_or_else(|| kind.to_owned(), |path| format!("{path}: {kind}")),
-            CodecError::Encode(_) | CodecError::Tag { .. } => kind.to_owned(),
-            error => error.to_string(),
-        }
+        let path = matches!(error, CodecError::Malformed(_)).then(|| self.path()).flatten();
+        path.map_or_else(|| cause(error), |path| format!("{path}: {}", cause(error)))
     }
 
     fn path(&mut self) -> Option<String> {
@@ -185,23 +189,19 @@ pub(crate) fn check_items(sent: &Schema, own: TypeInfo) -> Result<(), CodecError
 
 /// Returns an error if a caller can read none of the responses of an own type, apart from `Err`.
 #[inline]
-pub(crate) fn check_response(
-    expected: &ExpectedResponse<Schema>,
-    own: TypeInfo,
-    is_strict: impl FnOnce() -> bool,
-) -> Result<(), CodecError> {
+pub(crate) fn check_response(expected: &ExpectedResponse<Schema>, own: TypeInfo) -> Result<(), CodecError> {
     let is_known = expected.kind.shape.as_ref().is_some_and(|shape| shape.is_known_as(Role::Writer(own.address())));
-    if is_known { Ok(()) } else { compare_response(expected, own, is_strict()) }
+    if is_known { Ok(()) } else { compare_response(expected, own) }
 }
 
-fn compare_response(expected: &ExpectedResponse<Schema>, own: TypeInfo, is_strict: bool) -> Result<(), CodecError> {
+fn compare_response(expected: &ExpectedResponse<Schema>, own: TypeInfo) -> Result<(), CodecError> {
     let checked = match (&expected.kind.shape, &own.shape) {
         (Some(declaration), Some(shape)) => {
             let compared = declaration.compared(Role::Writer(own.address()), || {
-                if expected.kind == own.schema {
+                if is_own(&expected.kind, &own.schema) {
                     return Ok(None);
                 }
-                let writer = Ok(shape.shape.with_strictness(is_strict));
+                let writer = Ok(shape.shape.clone());
                 let reader = Shape::decode(declaration.bytes());
                 let reader = reader.as_ref().map_err(Clone::clone);
                 let plan = compare((&own.schema, writer), (&expected.kind, reader), &Upgrades::new())?;

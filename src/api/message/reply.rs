@@ -256,7 +256,6 @@ impl RawReplyTo {
 impl<R: Message> Message for ReplyTo<R> {
     const TAG: &'static str = "reply-to";
     const VERSION: u32 = 1;
-    const HAS_SHAPE: bool = true;
 
     fn tag() -> Cow<'static, str> {
         Cow::Owned(format!("reply-to<{}>", R::tag()))

@@ -13,6 +13,7 @@ use self::findings::{Finding, Severity, blind_spots, differences};
 use super::coder::Coder;
 use super::types::{Message, type_info};
 use crate::api::rpc::Method;
+use crate::codec::shape::check_definitions;
 use crate::codec::shape::text::InvalidLine;
 use crate::error::ShapesError;
 use crate::session::schemas::TypeInfo;
@@ -36,7 +37,7 @@ use crate::session::schemas::TypeInfo;
 ///
 /// # let directory = tempfile::tempdir().unwrap();
 /// # let file = directory.path().join("shapes.txt");
-/// Shapes::new().strict().message::<Order>().client::<ShopClient>().check(file)?;
+/// Shapes::new().message::<Order>().client::<ShopClient>().check(file)?;
 /// # Ok::<(), distribute::error::ShapesError>(())
 /// ```
 #[derive(Clone, Default)]
@@ -46,7 +47,6 @@ pub struct Shapes {
     /// Tags of the stored types.
     stored: BTreeSet<String>,
     allowed: BTreeSet<String>,
-    is_strict: bool,
 }
 
 /// A client that [`service`](crate::service) or [`actor`](macro@crate::actor) has generated.
@@ -75,19 +75,11 @@ impl Shapes {
     }
 
     /// Adds a message type whose values outlive their build, as in an
-    /// [`Envelope::with_shape_on`](crate::message::Envelope::with_shape_on). [`write`](Self::write) keeps all its earlier
+    /// [`Envelope`](crate::message::Envelope). [`write`](Self::write) keeps all its earlier
     /// shapes, and this build must read them. The client of an entity adds its state in this way.
     pub fn stored<M: Message>(mut self) -> Self {
         self.stored.insert(type_info::<M>().schema.tag.clone());
         self.message::<M>()
-    }
-
-    /// Lets [`check`](Self::check) also fail for each possible rename, for each part that is read by position, for another
-    /// version of a nested message that a build would read without a conversion, and for edits
-    /// that work only without [`strict_names`](crate::node::NodeBuilder::strict_names).
-    pub fn strict(mut self) -> Self {
-        self.is_strict = true;
-        self
     }
 
     /// Accepts all findings at one path, as [`check`](Self::check) prints it: for example `User.bio`, if that field is new
@@ -139,18 +131,19 @@ impl Shapes {
     /// compatible edits, so [`write`](Self::write) it again with each release, or keep one file for each release that
     /// may still run.
     ///
-    /// The check prints [guesses](Message#guesses), [holes](Message#how-a-node-finds-a-shape) and the parts that it
-    /// cannot see into to standard error. With [`strict`](Self::strict), guesses and holes are errors.
+    /// The check also fails for a field of a message that is gone and not declared as [removed](Message#removed-fields), for
+    /// each possible rename, and for [holes](Message#how-a-node-finds-a-shape). It prints the parts that it cannot see into to
+    /// standard error.
     ///
     /// A renamed method of an actor counts as incompatible, because it cannot be distinguished from a replaced one. The
     /// check does not see:
-    /// - the version of a message behind a type alias, with `#[serde(transparent)]`, or within a type without `derive(Message)`;
     /// - validation by a type, as when a `String` becomes a `Uuid` or a list an `Option`;
     /// - the types of the [`ReplyTo`](crate::ReplyTo)s and [`Address`](crate::Address)es in a message, unless you add
     ///   them with [`message`](Self::message);
     /// - edits within a type that has `flatten`, `tag` or `untagged`, or within one that accepts any value, such as
     ///   `serde_json::Value` or `rust_decimal::Decimal`;
-    /// - that a type is used in an [`Envelope`](crate::message::Envelope) without a shape, where it is read by position;
+    /// - that version 0.1 has stored a type in an [`Envelope`](crate::message::Envelope) without a shape, which is read by
+    ///   position;
     /// - whether a type without a shape can read an older version.
     ///
     /// # Errors
@@ -221,11 +214,11 @@ impl Shapes {
     }
 
     fn report(&self, entries: &[Entry]) -> Report {
-        let mut report = Report::default();
+        let mut report =
+            Report { edits: Vec::from_iter(check_definitions().err().map(str::to_owned)), notes: Vec::new() };
         let mut add = |kind: Kind, name: &str, findings: Vec<Finding>| {
             for Finding { severity, path, text } in findings {
-                let fails = severity == Severity::Fault || severity == Severity::Guess && self.is_strict;
-                let lines = if fails { &mut report.edits } else { &mut report.notes };
+                let lines = if severity == Severity::Fault { &mut report.edits } else { &mut report.notes };
                 let line = format!("{} {name}: {text}", kind.word());
                 if !path.is_some_and(|path| self.allowed.contains(&path)) && !lines.contains(&line) {
                     lines.push(line);
@@ -234,7 +227,7 @@ impl Shapes {
         };
         for entry in entries {
             let findings = match self.entries.get(&(entry.kind, entry.name.clone())) {
-                Some(own) => differences(entry, own, self.is_strict),
+                Some(own) => differences(entry, own),
                 None if entry.usage == Usage::Earlier => Vec::new(),
                 None => vec![Finding::fault("it is missing in this build".to_owned())],
             };

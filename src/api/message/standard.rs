@@ -27,7 +27,6 @@ macro_rules! plain_messages {
         $(impl Message for $type {
             const TAG: &'static str = $tag;
             const VERSION: u32 = 1;
-            const HAS_SHAPE: bool = true;
 
             fn tag() -> Cow<'static, str> {
                 Cow::Borrowed($tag)
@@ -65,6 +64,7 @@ plain_messages! {
 impl Message for Bytes {
     const TAG: &'static str = "bytes";
     const VERSION: u32 = 1;
+    const HAS_SHAPE: bool = false;
 
     fn encode(&self, out: &mut Vec<u8>) -> Result<(), CodecError> {
         out.extend_from_slice(self);
@@ -120,7 +120,6 @@ macro_rules! composed_messages {
             const TAG: &'static str = $tag;
             const VERSION: u32 = combined_version(&[$($part::VERSION),+]);
             const READ_BACK: bool = $($part::READ_BACK)&&+;
-            const HAS_SHAPE: bool = true;
 
             fn layout() -> Layout {
                 $layout
@@ -208,7 +207,6 @@ where
     const TAG: &'static str = "array";
     const VERSION: u32 = T::VERSION;
     const READ_BACK: bool = T::READ_BACK;
-    const HAS_SHAPE: bool = true;
 
     fn layout() -> Layout {
         Layout::Tuple(vec![T::layout; N])

@@ -21,7 +21,7 @@ use crate::api::registry::{ConflictPolicy, NameFilter};
 use crate::config::Config;
 use crate::error::{ParseError, StartError};
 use crate::id::{ClusterName, HostName, IntoNodeName, NO_PORT, NodeName};
-use crate::identity::{AllowList, Cookie, Identity};
+use crate::identity::{AllowList, Identity};
 use crate::names::Label;
 use crate::shared::mailboxes::{UndecodableHook, UndecodableMessage};
 use crate::transport::Network;
@@ -30,8 +30,7 @@ use crate::wire::{NodeFlags, Purpose};
 impl Node {
     /// Returns a builder for a member of a cluster. Its name is `local@host` or `local@host:port`.
     ///
-    /// The identity is the [`Cookie`] of the cluster, or an [`Identity`] with certificates. The node has
-    /// [strict names](NodeBuilder::strict_names), so other builds of the program read its values as serde_json would.
+    /// The identity is the [`Cookie`](crate::Cookie) of the cluster, or an [`Identity`] with certificates.
     ///
     /// Other nodes dial the host and port of the name, so a host like `0.0.0.0` fails with
     /// [`StartError::InvalidAddress`] when the node starts. To listen on all addresses of the machine, use
@@ -53,14 +52,14 @@ impl Node {
     /// # Ok(()) }
     /// ```
     pub fn member(name: impl IntoNodeName, identity: impl Into<Identity>) -> NodeBuilder {
-        Self::builder(name).strict_names().identity(identity)
+        NodeBuilder::new(name).with_identity(identity.into())
     }
+}
 
-    /// Returns a builder without credentials and without [strict names](NodeBuilder::strict_names).
-    ///
-    /// Prefer [`Node::member`], unless the program relies on readers that guess a renamed field.
-    pub fn builder(name: impl IntoNodeName) -> NodeBuilder {
-        NodeBuilder {
+impl NodeBuilder {
+    /// Returns a builder whose credentials the caller must set.
+    fn new(name: impl IntoNodeName) -> Self {
+        Self {
             name: name.into_node_name().map_err(invalid_name),
             identity: None,
             allow_list: None,
@@ -86,6 +85,10 @@ impl Node {
             operator_config: OperatorConfig::default(),
             renewal: None,
         }
+    }
+
+    fn with_identity(self, identity: Identity) -> Self {
+        Self { identity: Some(NodeCredentials::Member(identity)), ..self }
     }
 }
 
@@ -166,21 +169,6 @@ impl NodeBuilder {
     /// [`Node::from_env`] has read.
     pub fn node_name(&self) -> Option<&NodeName> {
         self.name.as_ref().ok()
-    }
-
-    /// Sets the cookie that all nodes of the cluster share. [`Node::builder`] requires either a cookie or an
-    /// [`identity`](Self::identity).
-    ///
-    /// Replaces earlier credentials, including certificates. To require both, use [`Identity::with_cookie`].
-    pub fn cookie(self, cookie: Cookie) -> Self {
-        self.identity(Identity::cookie(cookie))
-    }
-
-    /// Sets the credentials of the node: a cookie, certificates of your own PKI, or both. Replaces earlier credentials.
-    pub fn identity(mut self, identity: impl Into<Identity>) -> Self {
-        self.identity = Some(NodeCredentials::Member(identity.into()));
-        self.renewal = None;
-        self
     }
 
     /// Accepts and dials only the nodes on a list. By default, all nodes with valid credentials are allowed. The list
@@ -646,8 +634,8 @@ impl NodeBuilder {
     }
 
     fn with_config(mut self, config: Config) -> Self {
-        let Config { strict_names, has_tunnel, ignores_tunnel_dates, .. } = self.config;
-        self.config = Config { strict_names, has_tunnel, ignores_tunnel_dates, ..config };
+        let Config { has_tunnel, ignores_tunnel_dates, .. } = self.config;
+        self.config = Config { has_tunnel, ignores_tunnel_dates, ..config };
         self
     }
 
@@ -663,21 +651,6 @@ impl NodeBuilder {
         let mut config = self.config.clone();
         change(&mut config);
         self.with_config(config)
-    }
-
-    /// Lets other builds read the values of this node only by name, as serde_json would. [`Node::member`] sets this.
-    /// Call it for each guest.
-    ///
-    /// Without it, a reader guesses that a field or variant with an unknown name was renamed, if it has the same place and
-    /// type as a new one. If one was in fact removed and the other added, a value arrives in the wrong field. With this
-    /// setting, a rename needs `#[serde(alias)]`.
-    ///
-    /// The setting marks the shapes that this node sends and stores. Values without the mark are still guessed, such as state
-    /// that was saved earlier.
-    /// [`Message`](crate::Message#guesses) lists all guesses.
-    pub fn strict_names(mut self) -> Self {
-        self.config.strict_names = true;
-        self
     }
 
     /// Starts the node. Returns when the node is bound and can be dialled, without waiting for other nodes.

@@ -1,6 +1,10 @@
 //! Parts of a node for libraries that build on it.
 
+use crate::api::message::loss::Loss;
+use crate::api::message::reading::cause;
+use crate::error::CodecError;
 use std::any::Any;
+use std::fmt::Display;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -155,6 +159,18 @@ pub fn remember_warning(node: &Node, message: &str, subject: &str, detail: &str)
     node.shared().event_log.remember(true, message, &subject, &detail);
 }
 
+/// Adds a value that this build cannot read to the health.
+#[doc(hidden)]
+pub fn report_undecodable(node: &Node, subject: &dyn Display, error: &CodecError) {
+    node.shared().record_type_fault(subject, &mut || cause(error));
+}
+
+/// Adds a value that this build must not write again to the health.
+#[doc(hidden)]
+pub fn report_loss(node: &Node, subject: &dyn Display, loss: &Loss) {
+    node.shared().type_faults.record(subject, true, &mut || loss.to_string());
+}
+
 /// Sets the names that the statistics of a served method have for its request and its response.
 #[doc(hidden)]
 pub fn set_type_names(node: &Node, method: &str, names: [&'static str; 2]) {
@@ -221,10 +237,4 @@ pub fn has_ended(node: &Node, member: &NodeId) -> bool {
 #[doc(hidden)]
 pub fn is_guest(node: &Node) -> bool {
     node.config().role == Role::Guest
-}
-
-/// Returns whether a node has [strict names](crate::node::NodeBuilder::strict_names).
-#[doc(hidden)]
-pub fn has_strict_names(node: &Node) -> bool {
-    node.config().strict_names
 }

@@ -21,7 +21,7 @@ const DESK: Name<u64> = Name::new("desk");
 async fn node(local: &str) -> Node {
     let host = Network::new(1).host([10, 0, 0, 1]);
     let name = format!("{local}@10.0.0.1:4370");
-    Node::builder(name.as_str()).cookie(Cookie::generate()).network(&host).scope("x").start().await.unwrap()
+    Node::member(name.as_str(), Cookie::generate()).network(&host).scope("x").start().await.unwrap()
 }
 
 /// Changes the local copy of the registry, without a claim.

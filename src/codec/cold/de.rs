@@ -168,7 +168,7 @@ impl<'de> Deserializer<'de> for &mut Cold<'_, 'de> {
 
     fn deserialize_bytes<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Stop> {
         let want = Want::Scalar(Scalar::Bytes);
-        match self.enter(&want.into())? {
+        match self.enter(&Request { visitor: Some(type_of::<V>), ..want.into() })? {
             Token::Bytes(bytes) => visitor.visit_borrowed_bytes(bytes),
             Token::Text(text) if self.is_readable() => visitor.visit_borrowed_bytes(text.as_bytes()),
             Token::List => closed!(self, visitor.visit_seq(Parts(self))),

@@ -65,7 +65,7 @@ pub(in crate::codec) struct Request {
     pub(in crate::codec) want: Want,
     /// Name of the struct or enum. Empty for others.
     pub(in crate::codec) name: &'static str,
-    /// Type of the visitor, which identifies the structure. `None` for scalars.
+    /// Type of the visitor, which identifies the structure. `None` for scalars other than bytes.
     pub(in crate::codec) visitor: Option<TypeOf>,
     /// Type of the value. `None` for scalars and the fields of a variant.
     pub(in crate::codec) value: Option<TypeOf>,

@@ -1,15 +1,19 @@
 //! Builds the shape of a type of this program.
 
+mod messages;
 mod site;
 
 use std::any::TypeId;
 use std::collections::{BTreeSet, HashMap, HashSet};
+use std::net::{IpAddr, SocketAddr};
 
 use self::site::Site;
-use super::notes::Note;
-use super::trace::{Author, Samples, Step, Trace};
+use super::definitions::definition_of;
+use super::notes::{CompactForm, Note};
+use super::trace::{Author, Probe, Samples, Step, Trace};
 use super::{Argument, MAX_DEPTH, MAX_SHAPE_SIZE, Member, Part, PartId, Shape, Versions};
 use crate::codec::cold::{Convert, Names, Request, Want};
+use crate::codec::token::Scalar;
 
 /// Maximum length of a traced tuple. Longer ones are holes.
 const MAX_TUPLE: usize = 1024;
@@ -37,6 +41,8 @@ pub enum Layout {
 #[derive(Clone, Debug)]
 pub struct MessageLayout {
     pub(crate) id: TypeId,
+    /// Without its parameters.
+    pub(crate) tag: &'static str,
     /// `None` if the type must not be traced.
     pub(crate) trace: Option<Trace>,
     /// Whether the encoding of the message is that of serde, so that other versions can be read within containers.
@@ -53,6 +59,10 @@ pub struct MessageLayout {
     pub(crate) nested: Vec<Describe>,
     /// For each field that is read: whether it has `#[serde(default)]`. Empty if that is unknown.
     pub(crate) defaults: &'static [bool],
+    /// Paths of the fields and variants that it no longer has.
+    pub(crate) removed: &'static [&'static str],
+    /// Whether a reader may mistake it for an earlier version.
+    pub(crate) has_same_fields: bool,
 }
 
 /// Reads older versions of a type.
@@ -79,6 +89,8 @@ pub(crate) struct OwnShape {
     /// Also has the parts of previous versions, which are not declared.
     pub(crate) shape: Shape,
     pub(crate) upgrades: Upgrades,
+    /// Whether tracing has not reached a part, so that another build could not read its bincode by name.
+    pub(crate) needs_names: bool,
     layout: Layout,
     samples: Samples,
 }
@@ -121,14 +133,20 @@ impl OwnShape {
             defaults: HashMap::new(),
             generic: Vec::new(),
             migrations: Vec::new(),
+            messages: Vec::new(),
+            needs_names: false,
         };
         builder.find_nested(layout, Place::Schema);
         builder.layout(layout.clone());
         builder.trace_pending();
         builder.check_parameters();
+        builder.note_unseen();
+        builder.shape.notes.extend([(0, Note::Strict), (0, Note::Complete)]);
         let declared = builder.shape.clone();
+        let needs_names = builder.needs_names;
         let upgrades = builder.upgrades();
-        (Self { shape: builder.shape, upgrades, layout: layout.clone(), samples }, declared)
+        builder.note_removed();
+        (Self { shape: builder.shape, upgrades, needs_names, layout: layout.clone(), samples }, declared)
     }
 }
 
@@ -151,6 +169,7 @@ impl MessageLayout {
         let nested = Vec::new();
         Self {
             id,
+            tag: "",
             trace,
             has_shape: true,
             version: 1,
@@ -160,11 +179,13 @@ impl MessageLayout {
             parameters,
             nested,
             defaults: &[],
+            removed: &[],
+            has_same_fields: false,
         }
     }
 
     /// Returns the layouts of the previous versions that are known, newest first.
-    fn previous(&self) -> Vec<Self> {
+    pub(super) fn previous(&self) -> Vec<Self> {
         let previous = |layout: &Self| match (layout.migration?.previous?)() {
             Layout::Message(previous) if previous.version < layout.version => Some(*previous),
             _ => None,
@@ -197,9 +218,9 @@ enum Place {
 
 /// A message that tracing may find.
 struct Nested {
-    versions: Versions,
-    has_shape: bool,
-    migration: Option<(Convert, Vec<MessageLayout>)>,
+    layout: MessageLayout,
+    /// See [`Versions::is_checked`].
+    is_checked: bool,
     part: Option<PartId>,
 }
 
@@ -210,7 +231,7 @@ struct Builder {
     /// Samples that reveal the defaults of fields.
     for_fields: Samples,
     /// Traced parts by their kind and visitor.
-    traced: HashMap<(Want, Option<TypeId>), PartId>,
+    traced: HashMap<(Want, Option<TypeId>, Option<CompactForm>), PartId>,
     /// Values whose parts are not traced yet. It is a queue, so that each type is traced on its shortest path.
     pending: Vec<Site>,
     visited: HashSet<(TypeId, Place)>,
@@ -220,6 +241,9 @@ struct Builder {
     generic: Vec<(PartId, u32)>,
     /// Messages whose previous versions are not traced yet.
     migrations: Vec<(PartId, Convert, Vec<MessageLayout>)>,
+    /// The part of each message. For a previous version, it is that of its content.
+    messages: Vec<(PartId, MessageLayout)>,
+    needs_names: bool,
 }
 
 impl Builder {
@@ -242,13 +266,8 @@ impl Builder {
         }
         self.defaults.insert(message.id, message.defaults);
         if place != Place::Schema {
-            let nested = self.nested.entry(message.id).or_insert_with(|| Nested {
-                versions: message.versions(false),
-                has_shape: message.trace.is_some(),
-                migration: message.migration.map(|migration| (migration.convert, message.previous())),
-                part: None,
-            });
-            nested.versions.is_checked |= place == Place::Parameter;
+            let new = || Nested { layout: message.clone(), is_checked: false, part: None };
+            self.nested.entry(message.id).or_insert_with(new).is_checked |= place == Place::Parameter;
         }
         let of_parameters = if place == Place::Field { place } else { Place::Parameter };
         for parameter in &message.parameters {
@@ -287,12 +306,17 @@ impl Builder {
                 if !message.parameters.is_empty() {
                     self.generic.push((id, message.combined_version));
                 }
-                self.migrations.extend(message.migration.map(|migration| (id, migration.convert, message.previous())));
+                self.add_message(id, &message);
                 let (name, content) = self.content(&message);
                 Part::Message { name: name.to_owned(), versions: message.versions(true), content }
             }
         };
         id
+    }
+
+    fn add_message(&mut self, id: PartId, message: &MessageLayout) {
+        self.migrations.extend(message.migration.map(|migration| (id, migration.convert, message.previous())));
+        self.messages.push((id, message.clone()));
     }
 
     fn map(&mut self, key: PartId, value: PartId) -> Part {
@@ -301,9 +325,11 @@ impl Builder {
 
     /// Returns the name and the content of a message.
     fn content(&mut self, message: &MessageLayout) -> (&'static str, PartId) {
-        match message.trace.and_then(|trace| Some((trace, trace.probe(&[], self.samples, None).request?))) {
-            Some((trace, request)) => (self.name(&request), self.requested(trace, Vec::new(), request)),
-            None => ("", self.add(Part::Hole)),
+        match message.trace.map(|trace| (trace, trace.probe(&[], self.samples, None))) {
+            Some((trace, probe @ Probe { request: Some(request), .. })) => {
+                (self.name(&request), self.requested(trace, Vec::new(), request, probe.depends_on_format))
+            }
+            _ => ("", self.add(Part::Hole)),
         }
     }
 
@@ -319,39 +345,54 @@ impl Builder {
 
     /// Returns the part at the end of a path.
     fn at(&mut self, trace: Trace, path: Vec<Step>) -> PartId {
-        let Some(request) = trace.probe(&path, self.samples, None).request.filter(|_| path.len() < MAX_DEPTH) else {
+        let Probe { request, depends_on_format, .. } = trace.probe(&path, self.samples, None);
+        let Some(request) = request.filter(|_| path.len() < MAX_DEPTH) else {
+            self.needs_names = true;
             return self.add(Part::Hole);
         };
-        let Some(nested) = request.value.and_then(|value| self.nested.get_mut(&value().id)) else {
-            return self.requested(trace, path, request);
+        let value = request.value.map(|value| value().id);
+        let definition = value.filter(|_| self.samples != Samples::Original).and_then(definition_of);
+        if let Some(message) = definition {
+            self.find_in_message(message, Place::Field);
+        }
+        let Some(nested) = value.and_then(|value| self.nested.get_mut(&value)) else {
+            return self.requested(trace, path, request, depends_on_format);
         };
         if let Some(known) = nested.part {
             return known;
         }
         let id = self.shape.parts.len();
-        let versions = nested.versions;
-        let has_shape = nested.has_shape;
         nested.part = Some(id);
-        self.migrations.extend(nested.migration.take().map(|(convert, previous)| (id, convert, previous)));
+        let message = nested.layout.clone();
+        let versions = message.versions(nested.is_checked);
         self.add(Part::Hole);
-        let content = if has_shape { self.requested(trace, path, request) } else { self.add(Part::Hole) };
+        self.add_message(id, &message);
+        if definition.is_some() && versions.readable_since > 1 {
+            self.shape.notes.insert((id, Note::Tracked));
+        }
+        let content = match message.trace {
+            Some(_) => self.requested(trace, path, request, depends_on_format),
+            None => self.add(Part::Hole),
+        };
         self.shape.parts[id] = Part::Message { name: String::new(), versions, content };
         id
     }
 
-    fn requested(&mut self, trace: Trace, mut path: Vec<Step>, request: Request) -> PartId {
+    fn requested(&mut self, trace: Trace, mut path: Vec<Step>, request: Request, depends_on_format: bool) -> PartId {
+        let form = depends_on_format.then(|| compact_form(&request)).flatten();
         let key = match request.want {
             Want::Newtype => {
                 path.push(Step::Nth(0));
                 return self.at(trace, path);
             }
-            Want::Any | Want::Identifier => (Want::Any, None),
-            scalar @ Want::Scalar(_) => (scalar, None),
-            want => (want, request.visitor.map(|visitor| visitor().id)),
+            Want::Any | Want::Identifier => (Want::Any, None, None),
+            scalar @ Want::Scalar(_) => (scalar, None, form),
+            want => (want, request.visitor.map(|visitor| visitor().id), form),
         };
         *self.traced.entry(key).or_insert_with(|| {
             let part = self.shape.parts.len();
             self.shape.parts.push(Part::Hole);
+            self.shape.notes.extend(key.2.map(|form| (part, Note::Compact(form))));
             self.pending.push(Site { part, trace, path, samples: self.samples, request });
             part
         })
@@ -395,7 +436,10 @@ impl Builder {
     }
 
     fn trace_members(&mut self, site: &Site, names: Names) -> Part {
-        let Some(found) = site.members(names) else { return Part::Hole };
+        let Some(found) = site.members(names) else {
+            self.needs_names = true;
+            return Part::Hole;
+        };
         let is_struct = matches!(site.request.want, Want::Struct(_));
         let mut members = Vec::new();
         for (at, names) in found.names.into_iter().enumerate() {
@@ -418,8 +462,7 @@ impl Builder {
     /// Gives generic messages their combined versions, if tracing has not found a parameter with a later version. The
     /// version of that parameter would otherwise be ignored.
     fn check_parameters(&mut self) {
-        let is_lost =
-            |nested: &Nested| nested.versions.is_checked && nested.versions.version != 1 && nested.part.is_none();
+        let is_lost = |nested: &Nested| nested.is_checked && nested.layout.version != 1 && nested.part.is_none();
         if self.nested.values().any(is_lost) {
             for &(id, version) in &self.generic {
                 if let Part::Message { versions, .. } = &mut self.shape.parts[id] {
@@ -433,12 +476,28 @@ impl Builder {
     fn upgrades(&mut self) -> Upgrades {
         let mut upgrades = Upgrades::new();
         while let Some((id, convert, previous)) = self.migrations.pop() {
-            let previous = previous.iter().map(|layout| (layout.version, self.content(layout).1)).collect();
+            let add = |layout: MessageLayout| {
+                let known = (layout.version, self.content(&layout).1);
+                self.messages.push((known.1, layout));
+                known
+            };
+            let previous = previous.into_iter().map(add).collect();
             self.trace_pending();
             upgrades.insert(id, Upgrade { convert, previous });
         }
         upgrades
     }
+}
+
+/// Returns the form of a type that has made this request because the format is not human-readable. A string is its own text.
+fn compact_form(request: &Request) -> Option<CompactForm> {
+    Some(match request.value.map(|value| value().id) {
+        _ if request.want == Want::Scalar(Scalar::String) => return None,
+        Some(id) if id == TypeId::of::<IpAddr>() => CompactForm::IpAddr,
+        Some(id) if id == TypeId::of::<SocketAddr>() => CompactForm::SocketAddr,
+        None if request.visitor.is_some_and(|visitor| visitor().name.contains("for uuid::Uuid>")) => CompactForm::Uuid,
+        _ => CompactForm::Other,
+    })
 }
 
 fn member(name: &str, part: PartId) -> Member {

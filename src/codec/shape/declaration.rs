@@ -5,6 +5,7 @@ use std::sync::{Arc, OnceLock};
 
 use sha2::{Digest, Sha256};
 
+use super::notes::Note;
 use super::{MAX_SHAPE_SIZE, Plan, Shape};
 use crate::error::CodecError;
 use crate::id::Source;
@@ -20,7 +21,7 @@ pub(crate) struct Declaration {
     compared: OnceLock<Box<Compared>>,
     /// Budget for plans, if a peer has declared the shape.
     budget: OnceLock<(Arc<MemoryBudget>, Source)>,
-    strict: OnceLock<Arc<Self>>,
+    of_0_1: OnceLock<[Arc<Self>; 2]>,
 }
 
 /// Part that an own type has in a comparison, with its address.
@@ -43,25 +44,25 @@ struct Compared {
 impl Declaration {
     /// Copies the bytes of a peer, so that they do not keep their packet in memory.
     pub(crate) fn new(bytes: &[u8]) -> Self {
-        Self { bytes: bytes.into(), compared: OnceLock::new(), budget: OnceLock::new(), strict: OnceLock::new() }
+        Self { bytes: bytes.into(), compared: OnceLock::new(), budget: OnceLock::new(), of_0_1: OnceLock::new() }
     }
 
-    /// Declares a shape. One that is too large loses its notes, or is replaced by its hash so that only equal shapes are
-    /// read.
+    /// Declares a shape. One that is too large loses notes, or is replaced by its hash so that only equal shapes are read.
     pub(crate) fn of(shape: &Shape) -> Self {
-        let complete = shape.encode();
-        match if complete.len() <= MAX_SHAPE_SIZE { complete } else { shape.encode_with(None) } {
-            bytes if bytes.len() <= MAX_SHAPE_SIZE => Self::new(&bytes),
-            bytes => Self::new(&[&[DIGEST], &Sha256::digest(bytes)[..]].concat()),
-        }
+        let choices: [fn(&Note) -> bool; 3] =
+            [|_| true, |note| *note == Note::Strict || *note >= Note::Complete, |_| false];
+        let mut encodings = choices.into_iter().map(|is_kept| shape.with_notes(is_kept).encode());
+        let digest = || [&[DIGEST], &Sha256::digest(shape.encode_with(None))[..]].concat();
+        Self::new(&encodings.find(|bytes| bytes.len() <= MAX_SHAPE_SIZE).unwrap_or_else(digest))
     }
 
-    /// Returns this shape of an own type with the mark for which readers do not guess.
-    pub(crate) fn strict(&self) -> &Arc<Self> {
-        self.strict.get_or_init(|| match Shape::decode(&self.bytes) {
-            Ok(shape) => Arc::new(Self::of(&shape.with_strictness(true))),
-            Err(_) => Arc::new(Self::new(&self.bytes)),
-        })
+    /// Returns this shape of an own type without the notes that version 0.1 lacks.
+    pub(crate) fn of_0_1(&self, is_strict: bool) -> &Arc<Self> {
+        let declare = |is_strict| match Shape::decode(&self.bytes) {
+            Ok(shape) => Self::of(&shape.with_notes(|note| *note < Note::Complete).with_strictness(is_strict)),
+            Err(_) => Self::new(&self.bytes),
+        };
+        &self.of_0_1.get_or_init(|| [false, true].map(declare).map(Arc::new))[usize::from(is_strict)]
     }
 
     pub(super) fn is_digest(bytes: &[u8]) -> bool {

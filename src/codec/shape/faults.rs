@@ -80,12 +80,6 @@ impl Plan {
         })
     }
 
-    /// Returns the paths of the nested messages that are read as another version, without a conversion.
-    pub(crate) fn unconverted(&self) -> Vec<String> {
-        let ways = self.ways(Scope::All);
-        self.unconverted.iter().map(|id| ways.path(*id, "")).collect()
-    }
-
     /// Returns the errors that values of the writer can cause.
     pub(crate) fn faults(&self, scope: Scope) -> impl Iterator<Item = CodecError> {
         let parts = &self.writer.parts;

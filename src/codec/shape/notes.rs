@@ -5,10 +5,11 @@
 
 use std::fmt;
 
+use super::text::{escaped, unescaped};
 use super::{Member, Part, PartId, Shape};
 use crate::util::trees::IntoTree;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Note {
     /// On the first part: readers must not guess.
     Strict,
@@ -32,6 +33,37 @@ pub(super) enum Note {
     Unsure(usize),
     /// Number of a field, and position of its name among its aliases.
     Name(usize, usize),
+    /// On the first part: the shape has the notes after this one, which version 0.1 lacks.
+    Complete,
+    /// Each complete shape has a part for this message wherever it occurs, unless it has its first version there.
+    Tracked,
+    /// The message contains another one in a place where tracing does not find it.
+    Unseen(Unseen),
+    /// The part is the bincode of a type that has another form in JSON.
+    Compact(CompactForm),
+    /// Name of a field or variant that the type has given up. For a hole, it applies at any depth. Peers do not get this note.
+    Removed(String),
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Unseen {
+    pub(super) tag: String,
+    pub(super) version: u32,
+    pub(super) readable_since: u32,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(super) enum CompactForm {
+    IpAddr,
+    SocketAddr,
+    Uuid,
+    /// Only its own type knows its text.
+    Other,
+}
+
+impl CompactForm {
+    const ALL: [(Self, &str); 4] =
+        [(Self::IpAddr, "ip"), (Self::SocketAddr, "socket"), (Self::Uuid, "uuid"), (Self::Other, "other")];
 }
 
 /// Whether a reader needs a field.
@@ -56,6 +88,13 @@ impl fmt::Display for Note {
             Self::Required(field) => write!(f, "required={field}"),
             Self::Unsure(field) => write!(f, "unsure={field}"),
             Self::Name(field, name) => write!(f, "written={field}.{name}"),
+            Self::Complete => f.write_str("complete"),
+            Self::Tracked => f.write_str("tracked"),
+            Self::Unseen(Unseen { tag, version, readable_since }) => {
+                write!(f, "unseen={version}.{readable_since}.{}", escaped(tag))
+            }
+            Self::Compact(form) => write!(f, "compact={}", CompactForm::ALL[*form as usize].1),
+            Self::Removed(name) => write!(f, "removed={}", escaped(name)),
         }
     }
 }
@@ -78,8 +117,25 @@ impl Note {
                 let (field, name) = value.split_once('.')?;
                 Self::Name(field.parse().ok()?, name.parse().ok()?)
             }
+            "complete" => Self::Complete,
+            "tracked" => Self::Tracked,
+            "unseen" => {
+                let mut parts = value.splitn(3, '.');
+                let version = parts.next()?.parse().ok()?;
+                let readable_since = parts.next()?.parse().ok()?;
+                Self::Unseen(Unseen { tag: unescaped(parts.next()?)?, version, readable_since })
+            }
+            "compact" => Self::Compact(
+                CompactForm::ALL.iter().find(|(_, word)| *word == value).map_or(CompactForm::Other, |(form, _)| *form),
+            ),
+            "removed" => Self::Removed(unescaped(value)?),
             _ => return None,
         })
+    }
+
+    /// Returns the size of its text, in bytes.
+    pub(super) fn heap_size(&self) -> usize {
+        if let Self::Unseen(Unseen { tag: text, .. }) | Self::Removed(text) = self { text.len() } else { 0 }
     }
 }
 
@@ -102,20 +158,39 @@ impl Shape {
         }
     }
 
-    pub(super) fn notes_of(&self, part: PartId) -> impl Iterator<Item = Note> {
-        self.notes.range((part, Note::Strict)..(part + 1, Note::Strict)).map(|(_, note)| *note)
+    pub(super) fn notes_of(&self, part: PartId) -> impl Iterator<Item = &Note> {
+        self.notes.range((part, Note::Strict)..(part + 1, Note::Strict)).map(|(_, note)| note)
     }
 
     pub(super) fn has(&self, part: PartId, note: Note) -> bool {
         self.notes.contains(&(part, note))
     }
 
+    pub(crate) fn is_complete(&self) -> bool {
+        self.has(0, Note::Complete)
+    }
+
+    /// Returns a copy with some of the notes.
+    pub(super) fn with_notes(&self, is_kept: impl Fn(&Note) -> bool) -> Self {
+        let mut shape = self.clone();
+        shape.notes.retain(|(_, note)| is_kept(note));
+        shape
+    }
+
     /// Returns a copy for which readers guess, or do not.
     pub(crate) fn with_strictness(&self, is_strict: bool) -> Self {
-        let mut shape = self.clone();
-        shape.notes.remove(&(0, Note::Strict));
+        let mut shape = self.with_notes(|note| *note != Note::Strict);
         shape.notes.extend(is_strict.then_some((0, Note::Strict)));
         shape
+    }
+
+    pub(super) fn compact_form(&self, part: PartId) -> Option<CompactForm> {
+        self.notes_of(part).find_map(|note| if let Note::Compact(form) = note { Some(*form) } else { None })
+    }
+
+    /// Returns whether a type declares that it has removed a member.
+    pub(super) fn has_removed(&self, part: PartId, member: &Member) -> bool {
+        member.names.iter().any(|name| self.has(part, Note::Removed(name.clone())))
     }
 
     /// Returns whether the part can occur in bincode, and has an unknown structure.

@@ -3,8 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use super::notes::Presence;
+use super::notes::{Note, Presence};
 use super::{PartId, Shape};
+use crate::codec::Format;
 use crate::codec::cold::Convert;
 use crate::codec::token::Scalar;
 
@@ -108,6 +109,14 @@ pub(super) struct Link {
     pub(super) part: PartId,
     /// Position at the reader and operation, if the reader has this member.
     pub(super) to: Option<(usize, OpId)>,
+    /// The reader's part, if it accepts values without this member, and does not declare it as removed.
+    pub(super) dropped_by: Option<PartId>,
+}
+
+impl Link {
+    pub(super) fn dropped(&self) -> Option<(PartId, &str)> {
+        Some((self.dropped_by?, &self.name))
+    }
 }
 
 /// A field that only the reader has.
@@ -147,8 +156,8 @@ pub(crate) struct Plan {
     pub(super) guesses: Vec<Guess>,
     /// Operations for which only the reader has a structure.
     pub(super) uncompared: Vec<OpId>,
-    /// Operations that read another version of a nested message by its names alone.
-    pub(super) unconverted: Vec<OpId>,
+    /// Whether the reader only shows the value, so that it also gets compact forms whose text is unknown.
+    pub(super) is_for_display: bool,
     /// Whether the first operation pairs the arguments of a method.
     pub(super) has_arguments: bool,
     /// Whether the hot decoder reads all bincode that this plan accepts, and rejects the rest.
@@ -189,7 +198,7 @@ impl Plan {
             is_copy: Vec::new(),
             guesses: Vec::new(),
             uncompared: Vec::new(),
-            unconverted: Vec::new(),
+            is_for_display: false,
             has_arguments: false,
             is_positional: false,
             version: None,
@@ -198,9 +207,13 @@ impl Plan {
     }
 
     /// Returns the plan of a reader that accepts any value.
-    #[cfg(feature = "macros")]
     pub(crate) fn describing(writer: Shape) -> Self {
-        Self { ops: vec![Op::Describe { part: 0, reason: None }], is_copy: vec![false], ..Self::empty(writer) }
+        Self {
+            ops: vec![Op::Describe { part: 0, reason: None }],
+            is_copy: vec![false],
+            is_for_display: true,
+            ..Self::empty(writer)
+        }
     }
 
     /// Returns for each operation whether it and all operations below it have a property.
@@ -219,8 +232,14 @@ impl Plan {
         self.is_copy[0]
     }
 
-    pub(crate) fn has_guesses(&self) -> bool {
-        !self.guesses.is_empty()
+    /// Returns the reader's part and the name for each member that the reader drops.
+    pub(super) fn dropped(&self) -> impl Iterator<Item = (PartId, &str)> {
+        self.ops.iter().flat_map(Op::links).filter_map(Link::dropped)
+    }
+
+    pub(crate) fn has_guesses(&self, format: Format) -> bool {
+        // The only guess about a strict writer is that a hole is read by position.
+        !self.guesses.is_empty() && (format == Format::Compact || !self.writer.has(0, Note::Strict))
     }
 
     /// Returns the approximate memory in bytes.

@@ -1,7 +1,8 @@
 //! Compares the shape of a writer with that of a reader, and plans how bodies are read.
 //!
 //! For a strict writer, the rules of serde_json apply: members are paired by name or alias, unknown fields are skipped,
-//! missing ones get their default, and values are converted if they fit. For other writers, the planner also guesses:
+//! missing ones get their default, and values are converted if they fit. Version 0.1 has writers that are not strict. For their
+//! values, the planner also guesses, except about members that the reader declares as removed:
 //!
 //! 1. Members are paired if their names differ only in case, `_` or `-` ([`members`]).
 //! 2. If no paired member has moved, the others are paired by position if they have the same bytes: they were renamed.
@@ -15,6 +16,7 @@
 mod alike;
 mod members;
 mod regroup;
+mod versions;
 
 use std::collections::HashMap;
 
@@ -22,7 +24,7 @@ use self::regroup::Names;
 use super::build::Upgrades;
 use super::notes::Note;
 use super::plan::{Access, Fields, Guess, Link, Links, Op, OpId, Plan};
-use super::{Part, PartId, Scalar, Shape, Versions, tags_match, too_complex};
+use super::{Part, PartId, Scalar, Shape, tags_match, too_complex};
 use crate::codec::path::label;
 use crate::error::CodecError;
 
@@ -67,7 +69,6 @@ impl Plan {
             is_strict: writer.has(0, Note::Strict),
             guesses: Vec::new(),
             uncompared: Vec::new(),
-            unconverted: Vec::new(),
             known: HashMap::new(),
             pending: Vec::new(),
             steps: 0,
@@ -78,15 +79,9 @@ impl Plan {
             planner.current = id;
             planner.ops[id] = planner.compare(from, to, tail)?;
         }
-        let Planner { ops, guesses, uncompared, unconverted, version, .. } = planner;
-        let mut plan = Self {
-            ops,
-            guesses,
-            uncompared,
-            unconverted,
-            has_arguments: pairing == Pairing::Arguments,
-            ..Self::empty(writer)
-        };
+        let Planner { ops, guesses, uncompared, version, .. } = planner;
+        let mut plan =
+            Self { ops, guesses, uncompared, has_arguments: pairing == Pairing::Arguments, ..Self::empty(writer) };
         // The decoder converts an older version of the whole type itself.
         if let Op::Named(_, inner) = plan.ops[0]
             && let Op::Upgrade { content, version, .. } = plan.ops[inner]
@@ -111,7 +106,6 @@ struct Planner<'a> {
     is_strict: bool,
     guesses: Vec<Guess>,
     uncompared: Vec<OpId>,
-    unconverted: Vec<OpId>,
     known: HashMap<(PartId, PartId, Tail), OpId>,
     pending: Vec<(OpId, PartId, PartId, Tail)>,
     steps: usize,
@@ -155,7 +149,7 @@ impl<'a> Planner<'a> {
         self.add(Op::Copy(0));
         let from = self.writer.argument_fields();
         let to = self.reader.argument_fields();
-        let pairs = self.pair(None, &from, &to)?;
+        let pairs = self.pair(None, &from, &to, None)?;
         let [sent, taken] = [self.writer, self.reader].map(|shape| shape.arguments.as_deref().unwrap_or_default());
         let mut linked = sent.iter().zip(&pairs).filter_map(|(sent, to)| Some((sent, &taken[(*to)?])));
         self.ops[0] = match linked.find(|(sent, taken)| !tags_match(&sent.tag, &taken.tag)) {
@@ -204,7 +198,7 @@ impl<'a> Planner<'a> {
             {
                 Op::List(self.op(*sent, *taken, Tail::Closed))
             }
-            (Part::Enum { .. }, Part::Enum { variants, other }) => self.variants(from, variants, *other, tail)?,
+            (Part::Enum { .. }, Part::Enum { other, .. }) => self.variants(from, to, *other, tail)?,
             _ if is_struct(written) && is_struct(read) => self.structs(from, to, tail)?,
             (Part::Struct(_), Part::Tuple(_)) if is_strict => self.other_kind(from, to, tail)?,
             (Part::Tuple(_) | Part::Struct(_), Part::Tuple(_) | Part::Struct(_))
@@ -256,8 +250,9 @@ impl<'a> Planner<'a> {
         if let Some((sent, taken)) = alike::other_time(written, read) {
             return Ok(Op::Differ { part: from, reason: format!("expected {taken}, found {sent}") });
         }
-        let pairs = self.pair(Some(from), written.members(), read.members())?;
-        let regrouped = if self.is_strict {
+        let pairs = self.pair(Some(from), written.members(), read.members(), Some(to))?;
+        let has_removed = written.members().iter().any(|field| self.reader.has_removed(to, field));
+        let regrouped = if self.is_strict || has_removed {
             None
         } else if pairs.iter().flatten().count() < read.members().len() {
             self.regrouped(from, to, tail, Names::Any)?
@@ -288,7 +283,7 @@ impl<'a> Planner<'a> {
         for (at, (part, to)) in written.children().zip(read.children()).enumerate() {
             let name = read.members().get(at).map_or_else(|| at.to_string(), |it| label(&it.names[0]));
             let op = self.op(part, to, if at + 1 == len { tail } else { Tail::Closed });
-            links.all.push(Link { name, part, to: Some((at, op)) });
+            links.all.push(Link { name, part, to: Some((at, op)), dropped_by: None });
         }
         Ok(Op::Fields(Box::new(Fields { links, len, is_end: tail == Tail::OfBody, ..Fields::default() })))
     }
@@ -352,41 +347,6 @@ impl<'a> Planner<'a> {
             (Part::Tuple(sent), Part::Tuple(_) | Part::Struct(_)) => sent.len() < read.children().count(),
             _ => false,
         })
-    }
-
-    /// Compares two parts of which at least one is a message.
-    fn message(&mut self, from: PartId, to: PartId, mut tail: Tail) -> Result<Op, CodecError> {
-        let open = |shape: &'a Shape, id: PartId| match &shape.parts[id] {
-            Part::Message { name, versions, content } => (&name[..], *versions, *content),
-            _ => ("", Versions::only(1, false), id),
-        };
-        let (sent_name, sent, content) = open(self.writer, from);
-        let (name, own, own_content) = open(self.reader, to);
-        let name = label(if name.is_empty() { sent_name } else { name });
-        self.work(name.len())?;
-        if content == from && !own.is_checked {
-            // The version of the writer's field is unknown.
-        } else if sent.version > own.version && sent.readable_since <= own.version {
-            tail = if self.current == 0 { Tail::OfBody } else { Tail::OfMessage };
-            if self.current == 0 {
-                self.version = Some(sent.version);
-            }
-        } else if sent.version < own.version && own.oldest <= sent.version {
-            // The migrations of a reader in another program are unknown, and assumed to work.
-            let Some(upgrade) = self.upgrades.get(&to) else { return Ok(Op::Copy(from)) };
-            let content = match upgrade.previous.iter().find(|(version, _)| *version <= sent.version) {
-                Some(&(version, previous)) if version == sent.version => self.op(content, previous, Tail::Closed),
-                Some(&(_, previous)) => self.op(content, previous, Tail::OfMessage),
-                None => self.add(Op::Copy(content)),
-            };
-            let upgrade = Op::Upgrade { content, version: sent.version, convert: upgrade.convert };
-            return Ok(Op::Named(name, self.add(upgrade)));
-        } else if sent.version != own.version && (sent.is_checked || own.is_checked) {
-            return Err(CodecError::Version { expected: own.version, found: sent.version });
-        } else if sent.version != own.version && own_content != to {
-            self.unconverted.push(self.current);
-        }
-        Ok(Op::Named(name, self.op(content, own_content, tail)))
     }
 
     /// Returns the content of a message, or else the part itself.

@@ -9,7 +9,7 @@ use super::view::View;
 use crate::codec::Format;
 use crate::codec::budget::Budget;
 use crate::codec::cold::{Arena, Cold};
-use crate::codec::path::{Step, WHOLE_VALUE, path};
+use crate::codec::path::{MISSING_FIELD, Step, WHOLE_VALUE, path};
 use crate::codec::stop::{Fault, Stop};
 use crate::error::CodecError;
 
@@ -50,7 +50,7 @@ fn read_or(
         let (mut view, mut named);
         let source: &mut dyn Body<'_> = match format {
             Format::Compact => {
-                view = View::new(plan, body);
+                view = View::new(plan, body, &source_arena);
                 &mut view
             }
             Format::Named => {
@@ -90,7 +90,7 @@ fn error(fault: Fault, Place { mut steps, reason, .. }: Place<'_>) -> CodecError
         (_, Some(reason)) => reason.to_owned(),
         (Fault::MissingField(name), None) => {
             steps.insert(0, Step::Member(name));
-            "it is missing; if it may be, add `#[serde(default)]`".to_owned()
+            format!("it is missing; {MISSING_FIELD}")
         }
         (fault, None) => fault.to_string(),
     };

@@ -96,6 +96,8 @@ pub(super) enum Step {
 #[derive(Debug, Default)]
 pub(super) struct Probe {
     pub(super) request: Option<Request>,
+    /// Whether the decoder has asked if the format is human-readable, before it has made that request.
+    pub(super) depends_on_format: bool,
     /// Whether the decoder has asked for the last step.
     pub(super) has_arrived: bool,
     /// Identifies the field or variant that the last step selected. Aliases select the same one.
@@ -136,6 +138,7 @@ impl Trace {
                 offer,
                 next: Next::Path(path),
                 expected: None,
+                was_asked: Cell::new(false),
                 open: Vec::new(),
                 is_selecting: false,
                 is_over: false,
@@ -196,6 +199,8 @@ struct Tracer<'a> {
     next: Next<'a>,
     /// Type of the next value.
     expected: Option<TypeOf>,
+    /// Whether the decoder of the next value has asked if the format is human-readable.
+    was_asked: Cell<bool>,
     open: Vec<Open<'a>>,
     is_selecting: bool,
     /// Whether other samples would not help.
@@ -273,6 +278,7 @@ impl<'a> Tracer<'a> {
             request.value = expected.filter(|_| self.samples != Samples::Original);
         }
         self.probe.request = Some(request);
+        self.probe.depends_on_format = self.was_asked.get() && self.samples != Samples::Original;
         Err(self.end())
     }
 
@@ -359,7 +365,13 @@ impl Author {
 impl<'de> Source<'de> for Tracer<'_> {
     fn start(&mut self, ty: Option<TypeOf>) -> Result<Start<'de>, Stop> {
         self.expected = ty;
+        self.was_asked.set(false);
         Ok(Start::Tokens)
+    }
+
+    fn is_human_readable(&self) -> bool {
+        self.was_asked.set(true);
+        false
     }
 
     fn value(&mut self, request: &Request) -> Result<Token<'de>, Stop> {

@@ -1,5 +1,6 @@
 //! Reads bincode of another build: presents the writer's bytes with the reader's names and grouping.
 
+mod compact;
 mod cursor;
 mod open;
 
@@ -8,7 +9,7 @@ use self::open::{Next, Open, Parts, copied_name};
 use super::body::{Body, Place};
 use super::plan::{Access, Fields, Links, NO_PLAN, Op, OpId, Plan};
 use super::{MAX_DEPTH, Part, PartId};
-use crate::codec::cold::{Request, Source, Start, TypeOf, Want, too_many_elements};
+use crate::codec::cold::{Arena, Request, Source, Start, TypeOf, Want, too_many_elements};
 use crate::codec::compact::{Input, malformed};
 use crate::codec::path::{MOVED_HOLE, Step, label, unknown_variant};
 use crate::codec::stop::Stop;
@@ -21,17 +22,29 @@ pub(in crate::codec) struct View<'a> {
     open: Vec<Open<'a>>,
     next: Next<'a>,
     has_skipped: bool,
+    /// Keeps the texts of compact forms. A view without a plan needs none.
+    arena: Option<&'a Arena>,
 }
 
 impl<'a> View<'a> {
-    pub(super) fn new(plan: &'a Plan, body: &'a [u8]) -> Self {
-        let next = if plan.ops.is_empty() { Next::Positional } else { Next::Op(0) };
-        Self { plan, cursor: Cursor::new(&plan.writer, body), open: Vec::with_capacity(4), next, has_skipped: false }
+    pub(super) fn new(plan: &'a Plan, body: &'a [u8], arena: &'a Arena) -> Self {
+        Self { arena: Some(arena), ..Self::start_of(plan, body) }
     }
 
     /// Reads a body as the hot decoder does.
     pub(in crate::codec) fn positional(body: &'a [u8]) -> Self {
-        Self::new(&NO_PLAN, body)
+        Self::start_of(&NO_PLAN, body)
+    }
+
+    fn start_of(plan: &'a Plan, body: &'a [u8]) -> Self {
+        let next = if plan.ops.is_empty() { Next::Positional } else { Next::Op(0) };
+        let cursor = Cursor::new(&plan.writer, body);
+        Self { plan, cursor, open: Vec::with_capacity(4), next, has_skipped: false, arena: None }
+    }
+
+    /// Returns the reader's part and the name of the first member that was skipped, and is not declared as removed.
+    pub(super) fn dropped(&self) -> Option<(PartId, &'a str)> {
+        self.cursor.dropped
     }
 
     pub(in crate::codec) fn input(&self) -> Input<'a> {
@@ -216,7 +229,7 @@ impl<'a> View<'a> {
         self.push(Open { step: Step::Member(&link.name), ..Open::new(Parts::None) })?;
         self.next = match link.to {
             Some((_, content)) => Next::Op(content),
-            None => self.cursor.skip(link.part).map(|_| Next::Null)?,
+            None => self.cursor.skip_member(link).map(|()| Next::Null)?,
         };
         Ok(Token::Variant(Selector::Number(number)))
     }
@@ -227,6 +240,11 @@ impl<'a> View<'a> {
         let (parts, token) = loop {
             self.cursor.spend(1)?;
             self.next = Next::Written(part);
+            if matches!(want, Want::Any | Want::Scalar(Scalar::String))
+                && let Some(text) = self.text_of_compact_form(part)?
+            {
+                return Ok(Token::Text(text));
+            }
             match &shape.parts[part] {
                 Part::Message { content, .. } => part = *content,
                 Part::Hole => return Err(Stop::mismatch(MOVED_HOLE)),

@@ -42,7 +42,7 @@ impl<M: Message> Reader<M> {
         let own = self.0.kind;
         let sent = Bytes::copy_from_slice(sent);
         let schema = Schema { shape: Some(Declaration::new(shape).into()), ..own.schema.clone() };
-        for schema in [&schema, &Schema { codec: NAMED, ..schema.clone() }, &schema.marked(true)] {
+        for schema in [&schema, &Schema { codec: NAMED, ..schema.clone() }, &schema.of_0_1(false)] {
             let decoded = self.0.decode.run(|slot| reading::read(schema, self.0.kind, sent.clone(), slot));
             match decoded.and_then(|value| body(&value)) {
                 Err(error @ CodecError::Encode(_)) => panic!("a decoded value cannot be sent on: {error}"),
@@ -50,7 +50,7 @@ impl<M: Message> Reader<M> {
                 Ok(_) => {}
             }
         }
-        if let Err(error) = check_response(&ExpectedResponse { kind: schema, is_balanced: true }, own, || false) {
+        if let Err(error) = check_response(&ExpectedResponse { kind: schema, is_balanced: true }, own) {
             check_error(&error);
         }
         let (Ok(shape), Some(reader)) = (Shape::decode(shape), &own.shape) else { return };

@@ -302,7 +302,7 @@ mod tests {
 
     #[test]
     fn frames_stay_behind_a_cast_until_a_later_request_is_answered() {
-        let mut queue = CallQueue::new(1, SentSchemas::new(false));
+        let mut queue = CallQueue::new(1, SentSchemas::default());
         let mut write = |id, order, answered| {
             let put = |_: &mut SentSchemas, bytes: &mut Vec<u8>| {
                 bytes.push(0);
@@ -320,7 +320,7 @@ mod tests {
 
     #[test]
     fn cancel_is_copied_to_lanes_with_requests_below_128_kib() {
-        let mut queue = CallQueue::new(2, SentSchemas::new(false));
+        let mut queue = CallQueue::new(2, SentSchemas::default());
         push(&mut queue, 0, false);
         assert!(queue.lanes_for_copies(1).is_empty());
         push(&mut queue, 2, true);
@@ -333,7 +333,7 @@ mod tests {
 
     #[test]
     fn cast_before_the_first_loss_orders_the_next_write() {
-        let mut queue = CallQueue::new(1, SentSchemas::new(false));
+        let mut queue = CallQueue::new(1, SentSchemas::default());
         let put = |_: &mut SentSchemas, bytes: &mut Vec<u8>| {
             bytes.push(0);
             Order::Leading
@@ -351,7 +351,7 @@ mod tests {
     fn withdrawing_all_requests_moves_each_byte_about_once() {
         const CALLS: u64 = 16_384;
         for order in [|n| n, |n| CALLS - 1 - n, |n| n * 7919 % CALLS] {
-            let mut queue = CallQueue::new(1, SentSchemas::new(false));
+            let mut queue = CallQueue::new(1, SentSchemas::default());
             (0..CALLS).for_each(|id| push(&mut queue, id, true));
             let mut visited = 0;
             for id in (0..CALLS).map(order) {
@@ -369,7 +369,7 @@ mod tests {
 
         #[test]
         fn other_frames_keep_their_order(steps in prop::collection::vec((0..20u64, any::<bool>()), 0..100)) {
-            let (mut queue, mut expected) = (CallQueue::new(1, SentSchemas::new(false)), Vec::new());
+            let (mut queue, mut expected) = (CallQueue::new(1, SentSchemas::default()), Vec::new());
             let mut unused: Vec<u64> = (0..20).collect();
             for (id, is_request) in steps {
                 if unused.extract_if(.., |unused| *unused == id).count() > 0 {

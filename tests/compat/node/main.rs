@@ -9,6 +9,7 @@ mod bridge;
 mod casts;
 mod delays;
 mod entities;
+mod envelopes;
 mod feeds;
 mod guests;
 mod keys;
@@ -82,19 +83,20 @@ async fn start(name: &str, options: &[String]) -> Result<Node> {
     config.election.lease_duration *= 2;
     (config.membership.suspicion_multiplier, config.membership.dead_retention) = (60, LONG * 60);
 
-    let mut builder = Node::builder(name);
+    let last = |key: &str| options.iter().rev().find_map(|option| option.strip_prefix(key));
+    let identity = match last("pki=") {
+        Some(stem) => Identity::from_pem("ca.pem", format!("{stem}.pem"), format!("{stem}.key"))?
+            .certificate_names(CertificateNames::Uri),
+        None => Cookie::load(last("cookie=").ok_or("a node needs `cookie` or `pki`")?)?.into(),
+    };
+    let mut builder = Node::member(name, identity);
     for option in options {
         builder = match option.split_once('=').unwrap_or((option, "")) {
-            ("cookie", file) => builder.cookie(Cookie::load(file)?),
-            ("pki", stem) => {
-                let identity = Identity::from_pem("ca.pem", format!("{stem}.pem"), format!("{stem}.key"))?;
-                builder.identity(identity.certificate_names(CertificateNames::Uri))
-            }
+            ("cookie" | "pki", _) => builder,
             ("bind", address) => builder.bind(address.parse()?),
             ("join", seed) => builder.join(seed),
             ("expect", nodes) => builder.bootstrap_expect(nodes.parse()?),
             ("votes", directory) => builder.vote_dir(directory),
-            ("strict-names", _) => builder.strict_names(),
             ("zone", zone) => builder.zone(zone),
             ("client", _) => builder.client(),
             ("outbound-only", _) => builder.outbound_only(),

@@ -9,6 +9,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::Result;
+#[allow(unused_imports)]
+use crate::envelopes::WithShape;
 
 const ECHO: Method<Invoice, Invoice> = Method::new("named.echo");
 const REPEAT: Method<Invoice, Invoice> = Method::new("named.repeat");

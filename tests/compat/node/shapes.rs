@@ -14,6 +14,8 @@ use serde_json::{Value, json};
 
 use crate::Result;
 use crate::entities::JournalClient;
+#[allow(unused_imports)]
+use crate::envelopes::WithShape;
 
 #[derive(Serialize, Deserialize, Message)]
 #[message(tag = "ticket")]

@@ -43,7 +43,7 @@ fn update_and_roll_back(from: Build, to: Build, store: impl FnOnce(&Process) -> 
     let seed = cluster.start(from, "seed", "");
     let store = store(&seed);
     let host = |build, name| {
-        let host = cluster.join(build, name, &seed, "strict-names");
+        let host = cluster.join(build, name, &seed, "");
         host.run(format!("entities host {store}"));
         host
     };

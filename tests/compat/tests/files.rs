@@ -147,7 +147,7 @@ fn fill_store(cluster: &Cluster, store: &str) {
 fn check_store(cluster: &Cluster, version: Version, store: &str) {
     // The user's own store has no records.
     let has_records = store != "complete";
-    let host = cluster.start(Build::Current, "host", "strict-names");
+    let host = cluster.start(Build::Current, "host", "");
     host.run(format!("entities host {store}"));
     host.run("entities append added");
     host.run("entities expect stored added");

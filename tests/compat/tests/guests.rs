@@ -112,7 +112,7 @@ async fn released_member_rejects_a_guest() {
                 ConnectError::Guest(GuestRefusal::NotAGate)
             );
             // With the protocol of members. No task of the node has run yet.
-            let impostor = start(Node::builder("pump@site").hidden().identity(Identity::clone(&identity))).await;
+            let impostor = start(Node::member("pump@site", Identity::clone(&identity)).hidden()).await;
             distribute::internals::present_to_members(&impostor, &credential);
             assert_eq!(failure(impostor).await, ConnectError::Auth(AuthError::InvalidCertificate), "{seed}");
         }
@@ -131,8 +131,7 @@ async fn released_member_reaches_a_guest_that_moves_and_restarts_in_1970() {
     let credential = GuestCredential::builder("pump@site", None).serve("reach").issue(&cookie).unwrap();
     let mut gates = Vec::new();
     for _ in 0..2 {
-        let member =
-            Node::builder("member@127.0.0.1:0").cookie(cookie.clone()).join(&caller.name).start().await.unwrap();
+        let member = Node::member("member@127.0.0.1:0", cookie.clone()).join(&caller.name).start().await.unwrap();
         let gate = member.gate("gate@127.0.0.1:0", cookie.clone()).start().await.unwrap();
         gate.set_revocations(Revocations::default());
         let node = gate.node().clone();
@@ -185,7 +184,7 @@ async fn impaired_gate_keeps_a_released_guest_and_loses_a_new_one_to_a_released_
     let cluster = Cluster::new();
     write_files_of_guests(&cluster, Released);
     let cookie = Cookie::load(cluster.path().join("guests.cookie")).unwrap();
-    let unready = Node::builder("member@127.0.0.1:0").cookie(Cookie::generate()).bootstrap_expect(2);
+    let unready = Node::member("member@127.0.0.1:0", Cookie::generate()).bootstrap_expect(2);
     let gate = unready.start().await.unwrap().gate("gate@127.0.0.1:0", cookie.clone()).start().await.unwrap();
     gate.set_revocations(Revocations::default());
     let process = cluster.start(Released, "device", "");

@@ -82,9 +82,9 @@ async fn gate_decodes_no_address() {
     assert_matches!(returned, Err(CallError::BadResponse { .. }));
 
     // The gate is the first to need the shape of this type.
-    let envelope = Envelope::with_shape(&Aimed(victim.address(), 1)).unwrap();
+    let envelope = Envelope::new(&Aimed(victim.address(), 1)).unwrap();
     assert!(envelope.decode_on::<Twin>(gate).is_err());
-    assert_eq!(Envelope::with_shape(&Twin(victim.address(), 1)).unwrap().to_bytes(), envelope.to_bytes());
+    assert_eq!(Envelope::new(&Twin(victim.address(), 1)).unwrap().to_bytes(), envelope.to_bytes());
 }
 
 #[tokio::test(start_paused = true)]

@@ -124,7 +124,7 @@ async fn wrong_issuer_or_port_is_named() {
 #[tokio::test(start_paused = true)]
 async fn member_with_the_cookie_of_the_gates_rejects_their_guests() {
     let site = Site::start(1, 1).await;
-    let start = |host| site.world.builder("n", host).cookie(site.cookie.clone()).start();
+    let start = |host| site.world.with_cookie(site.cookie.clone()).builder("n", host).start();
     let member = start(8).await.unwrap();
     let impostor = start(9).await.unwrap();
     distribute::internals::present_to_members(&impostor, &meter("n@10.0.0.9").issue(&site.cookie).unwrap());

@@ -1,8 +1,11 @@
-//! Edits between nodes without `strict_names`, in both directions. The program `oracle` has those with it.
+//! Edits between values that version 0.1 has stored without strict names, and their readers. The program `oracle` and the
+//! package `edits` have those for today's values.
 
 use std::collections::BTreeMap;
 
-use super::{refused, sent, types};
+use distribute::message::Envelope;
+
+use super::{MISSING, guessed, refused, types};
 
 types! {
     #[message(tag = "t")]
@@ -17,15 +20,15 @@ const TRANSFER: Transfer = Transfer { from: 1, to: 2 };
 /// Checks that each value is read as the other one.
 macro_rules! assert_both_ways {
     ($old:expr, $new:expr) => {
-        assert_eq!(sent($old).await, Ok($new));
-        assert_eq!(sent($new).await, Ok($old));
+        assert_eq!(guessed($old), Ok($new));
+        assert_eq!(guessed($new), Ok($old));
     };
 }
 
 // Safe.
 
-#[tokio::test(start_paused = true)]
-async fn fields_are_reordered() {
+#[test]
+fn fields_are_reordered() {
     types! {
         #[message(tag = "t")]
         struct New { to: u32, from: u32 }
@@ -33,8 +36,8 @@ async fn fields_are_reordered() {
     assert_both_ways!(TRANSFER, New { to: 2, from: 1 });
 }
 
-#[tokio::test(start_paused = true)]
-async fn fields_are_reordered_at_any_depth() {
+#[test]
+fn fields_are_reordered_at_any_depth() {
     type Pages<T> = BTreeMap<String, Vec<Option<(u8, Boxed<T>)>>>;
     types! {
         struct Swapped { to: u32, from: u32 }
@@ -54,18 +57,18 @@ async fn fields_are_reordered_at_any_depth() {
     assert_both_ways!(old(Some(Box::new(old(None)))), new(Some(Box::new(new(None)))));
 }
 
-#[tokio::test(start_paused = true)]
-async fn option_field_is_added_or_removed() {
+#[test]
+fn option_field_is_added_or_removed() {
     types! {
         #[message(tag = "t")]
         struct New { from: u32, note: Option<String>, to: u32 }
     }
     assert_both_ways!(TRANSFER, New { from: 1, note: None, to: 2 });
-    assert_eq!(sent(New { from: 1, note: Some("soon".into()), to: 2 }).await, Ok(TRANSFER));
+    assert_eq!(guessed(New { from: 1, note: Some("soon".into()), to: 2 }), Ok(TRANSFER));
 }
 
-#[tokio::test(start_paused = true)]
-async fn unit_variant_gets_option_field() {
+#[test]
+fn unit_variant_gets_option_field() {
     types! {
         #[message(tag = "state")]
         enum New { Open { by: Option<String> }, Paid(u32), Refunded(u32) }
@@ -73,8 +76,8 @@ async fn unit_variant_gets_option_field() {
     assert_both_ways!(State::Open, New::Open { by: None });
 }
 
-#[tokio::test(start_paused = true)]
-async fn member_is_renamed_in_place() {
+#[test]
+fn member_is_renamed_in_place() {
     types! {
         #[message(tag = "t")]
         struct New { source: u32, to: u32, note: Option<String> }
@@ -86,8 +89,8 @@ async fn member_is_renamed_in_place() {
     assert_both_ways!(State::Paid(5), NewState::Settled(5));
 }
 
-#[tokio::test(start_paused = true)]
-async fn member_is_renamed_and_moved_with_an_alias() {
+#[test]
+fn member_is_renamed_and_moved_with_an_alias() {
     types! {
         #[message(tag = "t")]
         struct New { to: u32, #[serde(alias = "from")] source: u32 }
@@ -99,8 +102,8 @@ async fn member_is_renamed_and_moved_with_an_alias() {
     assert_both_ways!(State::Paid(5), NewState::Settled(5));
 }
 
-#[tokio::test(start_paused = true)]
-async fn fields_are_wrapped_or_regrouped() {
+#[test]
+fn fields_are_wrapped_or_regrouped() {
     types! {
         struct Account(u32);
         struct Route { from: u32, to: u32 }
@@ -119,8 +122,8 @@ async fn fields_are_wrapped_or_regrouped() {
     assert_both_ways!(TRANSFER, Unnamed(1, 2));
 }
 
-#[tokio::test(start_paused = true)]
-async fn collection_is_replaced_by_one_with_the_same_bytes() {
+#[test]
+fn collection_is_replaced_by_one_with_the_same_bytes() {
     types! {
         #[message(tag = "t")]
         struct Old { counts: BTreeMap<u8, u32>, data: Vec<u8>, pair: [u16; 2] }
@@ -134,8 +137,8 @@ async fn collection_is_replaced_by_one_with_the_same_bytes() {
     );
 }
 
-#[tokio::test(start_paused = true)]
-async fn field_moves_into_the_neighbouring_struct() {
+#[test]
+fn field_moves_into_the_neighbouring_struct() {
     types! {
         struct Long { x: u32, y: Option<u32> }
         struct Short { x: u32 }
@@ -154,11 +157,11 @@ async fn field_moves_into_the_neighbouring_struct() {
     }
     let old = || Old { a: Long { x: 1, y: Some(2) }, b: Last { z: 3 }, c: ((4, 5), 6) };
     assert_both_ways!(old(), New { a: Short { x: 1 }, b: Moved { y: Some(2), z: 3 }, c: (4, (5, 6)) });
-    assert_eq!(sent(old()).await, Ok(Other { a: Short { x: 1 }, b: Added { other: None, z: 3 }, c: (4, 5, 6) }));
+    assert_eq!(guessed(old()), Ok(Other { a: Short { x: 1 }, b: Added { other: None, z: 3 }, c: (4, 5, 6) }));
 }
 
-#[tokio::test(start_paused = true)]
-async fn new_option_gets_its_default_or_else_none() {
+#[test]
+fn new_option_gets_its_default_or_else_none() {
     types! {
         #[serde(from = "u32")]
         struct Account(u32);
@@ -190,12 +193,12 @@ async fn new_option_gets_its_default_or_else_none() {
     }
     for mark in [Some('x'), None] {
         let new = New { first: Note(None), from: Account(1), limit: Some(10), with: None, last: Note(None) };
-        assert_eq!(sent(Old { from: 1, dropped: 0.5, mark }).await, Ok(new));
+        assert_eq!(guessed(Old { from: 1, dropped: 0.5, mark }), Ok(new));
     }
 }
 
-#[tokio::test(start_paused = true)]
-async fn hand_written_decoder_of_sequences_gets_its_own_order() {
+#[test]
+fn hand_written_decoder_of_sequences_gets_its_own_order() {
     use serde::de::{Deserialize, Deserializer, SeqAccess, Visitor};
 
     #[derive(Debug, Default, PartialEq, serde::Serialize, distribute::Message)]
@@ -228,8 +231,8 @@ async fn hand_written_decoder_of_sequences_gets_its_own_order() {
 
 // Safe, apart from the new values.
 
-#[tokio::test(start_paused = true)]
-async fn option_becomes_a_list_and_bool_an_integer() {
+#[test]
+fn option_becomes_a_list_and_bool_an_integer() {
     types! {
         enum Limit { Unlimited, Of(u32) }
 
@@ -242,15 +245,12 @@ async fn option_becomes_a_list_and_bool_an_integer() {
     let old = Old { tags: Some("x".into()), limit: Some(3), level: true };
     assert_both_ways!(old.clone(), New { tags: vec!["x".into()], limit: Limit::Of(3), level: 1 });
     let new = |tags, level| New { tags: vec![String::new(); tags], limit: Limit::Unlimited, level };
-    assert_eq!(
-        sent(new(0, 2)).await,
-        refused::<Old>("Old.level: expected bool, found a value of u8 that does not fit")
-    );
-    assert!(sent::<_, Old>(new(2, 0)).await.is_err());
+    assert_eq!(guessed(new(0, 2)), refused::<Old>("Old.level: expected bool, found a value of u8 that does not fit"));
+    assert!(guessed::<_, Old>(new(2, 0)).is_err());
 }
 
-#[tokio::test(start_paused = true)]
-async fn variant_is_inserted() {
+#[test]
+fn variant_is_inserted() {
     types! {
         #[message(tag = "state")]
         enum New { Open, Held(u32), Paid(u32), Refunded(u32) }
@@ -261,34 +261,34 @@ async fn variant_is_inserted() {
     assert_both_ways!(State::Paid(5), New::Paid(5));
     assert_both_ways!(State::Refunded(5), Appended::Refunded(5));
     let unknown = refused::<State>("State: expected a variant that the reader has, found `Held`");
-    assert_eq!((sent(New::Held(5)).await, sent(Appended::Held(5)).await), (unknown.clone(), unknown));
+    assert_eq!((guessed(New::Held(5)), guessed(Appended::Held(5))), (unknown.clone(), unknown));
 }
 
-#[tokio::test(start_paused = true)]
-async fn unknown_variant_is_read_as_the_variant_other() {
+#[test]
+fn unknown_variant_is_read_as_the_variant_other() {
     types! {
         #[message(tag = "state")]
         enum Old { Open, #[serde(other)] Unknown }
     }
-    assert_eq!(sent((State::Paid(300), 7u8)).await, Ok((Old::Unknown, 7u8)));
+    assert_eq!(guessed((State::Paid(300), 7u8)), Ok((Old::Unknown, 7u8)));
     assert_both_ways!(Old::Open, State::Open);
 }
 
-#[tokio::test(start_paused = true)]
-async fn integer_is_widened() {
+#[test]
+fn integer_is_widened() {
     types! {
         #[message(tag = "t")]
         struct New { from: u64, to: i64 }
     }
     assert_both_ways!(TRANSFER, New { from: 1, to: 2 });
     let too_large = refused::<Transfer>("Transfer.from: expected u32, found a value of u64 that does not fit");
-    assert_eq!(sent(New { from: 1 << 40, to: 2 }).await, too_large);
+    assert_eq!(guessed(New { from: 1 << 40, to: 2 }), too_large);
     let negative = refused::<Transfer>("Transfer.to: expected u32, found a value of i64 that does not fit");
-    assert_eq!(sent(New { from: 1, to: -2 }).await, negative);
+    assert_eq!(guessed(New { from: 1, to: -2 }), negative);
 }
 
-#[tokio::test(start_paused = true)]
-async fn reader_may_replace_a_value_that_does_not_fit() {
+#[test]
+fn reader_may_replace_a_value_that_does_not_fit() {
     fn or_default<'de, D: serde::Deserializer<'de>, T: serde::Deserialize<'de> + Default>(
         format: D,
     ) -> Result<T, D::Error> {
@@ -312,13 +312,13 @@ async fn reader_may_replace_a_value_that_does_not_fit() {
         }
     }
     let new = New { state: State::Paid(300), count: 300, text: "x".into(), ratio: 1e300, last: 7 };
-    assert_eq!(sent(new).await, Ok(Old { state: None, count: 0, text: 0, ratio: 0.0, last: 7 }));
+    assert_eq!(guessed(new), Ok(Old { state: None, count: 0, text: 0, ratio: 0.0, last: 7 }));
 }
 
 // Refused.
 
-#[tokio::test(start_paused = true)]
-async fn required_field_is_added_or_removed() {
+#[test]
+fn required_field_is_added_or_removed() {
     types! {
         #[message(tag = "t")]
         struct New { from: u32, fee: u64, to: u32 }
@@ -326,23 +326,23 @@ async fn required_field_is_added_or_removed() {
         #[message(tag = "t")]
         struct WithDefault { from: u32, to: u32, #[serde(default)] fee: u64 }
     }
-    assert_eq!(sent(TRANSFER).await, refused::<New>("New.fee: expected u64, found no such field"));
-    assert_eq!(sent(TRANSFER).await, Ok(WithDefault { from: 1, to: 2, fee: 0 }));
-    assert_eq!(sent(New { from: 1, fee: 9, to: 2 }).await, Ok(TRANSFER));
+    assert_eq!(guessed(TRANSFER), refused::<New>(&format!("New.fee: expected u64, {MISSING}")));
+    assert_eq!(guessed(TRANSFER), Ok(WithDefault { from: 1, to: 2, fee: 0 }));
+    assert_eq!(guessed(New { from: 1, fee: 9, to: 2 }), Ok(TRANSFER));
 }
 
-#[tokio::test(start_paused = true)]
-async fn field_becomes_an_option() {
+#[test]
+fn field_becomes_an_option() {
     types! {
         #[message(tag = "t")]
         struct New { from: Option<u32>, to: u32 }
     }
     assert_both_ways!(TRANSFER, New { from: Some(1), to: 2 });
-    assert_eq!(sent(New { from: None, to: 2 }).await, refused::<Transfer>("Transfer.from: expected u32, found option"));
+    assert_eq!(guessed(New { from: None, to: 2 }), refused::<Transfer>("Transfer.from: expected u32, found option"));
 }
 
-#[tokio::test(start_paused = true)]
-async fn field_gets_another_type() {
+#[test]
+fn field_gets_another_type() {
     types! {
         struct Item<P> { price: P }
 
@@ -353,15 +353,15 @@ async fn field_gets_another_type() {
         struct New { items: Vec<Item<String>> }
     }
     let new = New { items: vec![Item { price: "3".into() }] };
-    assert_eq!(sent(new).await, refused::<Order>("Order.items[].price: expected u64, found string"));
+    assert_eq!(guessed(new), refused::<Order>("Order.items[].price: expected u64, found string"));
     let old = Order { items: vec![Item { price: 3 }] };
-    assert_eq!(sent(old).await, refused::<New>("New.items[].price: expected string, found u64"));
+    assert_eq!(guessed(old), refused::<New>("New.items[].price: expected string, found u64"));
     // A value without the difference is read.
     assert_both_ways!(Order { items: vec![] }, New { items: vec![] });
 }
 
-#[tokio::test(start_paused = true)]
-async fn number_or_bool_becomes_an_enum() {
+#[test]
+fn number_or_bool_becomes_an_enum() {
     types! {
         enum Switch { On, Off }
 
@@ -373,14 +373,14 @@ async fn number_or_bool_becomes_an_enum() {
         struct New { value: Switch }
     }
     let new = || New { value: Switch::On };
-    assert_eq!(sent(Flag { value: true }).await, refused::<New>("New.value: expected enum, found bool"));
-    assert_eq!(sent(Code { value: 1 }).await, refused::<New>("New.value: expected enum, found u32"));
-    assert_eq!(sent(new()).await, refused::<Flag>("Flag.value: expected bool, found enum"));
-    assert_eq!(sent(new()).await, refused::<Code>("Code.value: expected u32, found enum"));
+    assert_eq!(guessed(Flag { value: true }), refused::<New>("New.value: expected enum, found bool"));
+    assert_eq!(guessed(Code { value: 1 }), refused::<New>("New.value: expected enum, found u32"));
+    assert_eq!(guessed(new()), refused::<Flag>("Flag.value: expected bool, found enum"));
+    assert_eq!(guessed(new()), refused::<Code>("Code.value: expected u32, found enum"));
 }
 
-#[tokio::test(start_paused = true)]
-async fn field_is_renamed_and_moved_without_an_alias() {
+#[test]
+fn field_is_renamed_and_moved_without_an_alias() {
     types! {
         struct Route { to: u32, from: u32 }
 
@@ -391,16 +391,16 @@ async fn field_is_renamed_and_moved_without_an_alias() {
         struct Grouped { route: Route }
     }
     let hint = "which may be the same one; if so, add `#[serde(alias)]`";
-    assert_eq!(sent(TRANSFER).await, refused::<New>(&format!("New.source: expected this field, found `from`, {hint}")));
+    assert_eq!(guessed(TRANSFER), refused::<New>(&format!("New.source: expected this field, found `from`, {hint}")));
     let back = refused::<Transfer>(&format!("Transfer.from: expected this field, found `source`, {hint}"));
-    assert_eq!(sent(New { to: 2, source: Some(1) }).await, back);
-    assert_eq!(sent(TRANSFER).await, refused::<Grouped>("Grouped.route: expected struct, found no such field"));
+    assert_eq!(guessed(New { to: 2, source: Some(1) }), back);
+    assert_eq!(guessed(TRANSFER), refused::<Grouped>(&format!("Grouped.route: expected struct, {MISSING}")));
     let grouped = Grouped { route: Route { to: 2, from: 1 } };
-    assert_eq!(sent(grouped).await, refused::<Transfer>("Transfer.from: expected u32, found no such field"));
+    assert_eq!(guessed(grouped), refused::<Transfer>(&format!("Transfer.from: expected u32, {MISSING}")));
 }
 
-#[tokio::test(start_paused = true)]
-async fn tuple_gets_another_element() {
+#[test]
+fn tuple_gets_another_element() {
     types! {
         #[message(tag = "t")]
         struct Two(u32, u32);
@@ -408,14 +408,14 @@ async fn tuple_gets_another_element() {
         #[message(tag = "t")]
         struct Three(u32, u32, Option<u32>);
     }
-    assert_eq!(sent(Two(1, 2)).await, refused::<Three>("Three: expected tuple of 3, found tuple of 2"));
-    assert_eq!(sent(Three(1, 2, None)).await, refused::<Two>("Two: expected tuple of 2, found tuple of 3"));
+    assert_eq!(guessed(Two(1, 2)), refused::<Three>("Three: expected tuple of 3, found tuple of 2"));
+    assert_eq!(guessed(Three(1, 2, None)), refused::<Two>("Two: expected tuple of 2, found tuple of 3"));
 }
 
 // Still misread.
 
-#[tokio::test(start_paused = true)]
-async fn member_is_replaced_in_place_by_one_of_the_same_type() {
+#[test]
+fn member_is_replaced_in_place_by_one_of_the_same_type() {
     types! {
         #[message(tag = "t")]
         struct New { from: u32, retries: u32 }
@@ -427,8 +427,8 @@ async fn member_is_replaced_in_place_by_one_of_the_same_type() {
     assert_both_ways!(State::Paid(5), NewState::Held(5));
 }
 
-#[tokio::test(start_paused = true)]
-async fn field_gets_another_type_with_the_same_shape() {
+#[test]
+fn field_gets_another_type_with_the_same_shape() {
     types! {
         #[message(tag = "user")]
         struct UserId(u64);
@@ -442,8 +442,8 @@ async fn field_gets_another_type_with_the_same_shape() {
     assert_both_ways!(Old { id: UserId(1) }, New { id: OrderId(1) });
 }
 
-#[tokio::test(start_paused = true)]
-async fn all_swapped_fields_are_renamed() {
+#[test]
+fn all_swapped_fields_are_renamed() {
     types! {
         #[message(tag = "t")]
         struct New { target: u32, source: u32 }
@@ -451,8 +451,8 @@ async fn all_swapped_fields_are_renamed() {
     assert_both_ways!(TRANSFER, New { target: 1, source: 2 });
 }
 
-#[tokio::test(start_paused = true)]
-async fn elements_of_a_tuple_are_swapped() {
+#[test]
+fn elements_of_a_tuple_are_swapped() {
     types! {
         struct Cents(u32);
         struct Count(u32);
@@ -466,8 +466,8 @@ async fn elements_of_a_tuple_are_swapped() {
     assert_both_ways!(Old(Cents(1), Count(2)), New(Count(1), Cents(2)));
 }
 
-#[tokio::test(start_paused = true)]
-async fn fields_are_swapped_in_a_hole() {
+#[test]
+fn fields_are_swapped_in_a_hole() {
     types! {
         #[serde(try_from = "String")]
         struct Sku(String);
@@ -486,11 +486,16 @@ async fn fields_are_swapped_in_a_hole() {
             if text.starts_with("sku-") { Ok(Self(text)) } else { Err("no sku") }
         }
     }
-    assert_both_ways!(Old(Sku("sku-1".into()), TRANSFER), New(Sku("sku-1".into()), Swapped { to: 1, from: 2 }));
+    let stored = super::stored_by_0_1(&Old(Sku("sku-1".into()), TRANSFER));
+    let mut header = stored.with_body(Default::default()).to_bytes().to_vec();
+    // Its codec was bincode.
+    header[2 + "t".len() + 8] = 1;
+    let stored = Envelope::from_bytes(header.into()).unwrap().with_body(b"\x05sku-1\x01\x02"[..].into());
+    assert_eq!(stored.decode(), Ok(New(Sku("sku-1".into()), Swapped { to: 1, from: 2 })));
 }
 
-#[tokio::test(start_paused = true)]
-async fn fields_are_swapped_without_a_shape() {
+#[test]
+fn fields_are_swapped_without_a_shape() {
     types! {
         #[message(tag = "t", shape = false)]
         struct OptedOut { to: u32, from: u32 }
@@ -512,6 +517,6 @@ async fn fields_are_swapped_without_a_shape() {
     assert_both_ways!(vec![TRANSFER], vec![OptedOut { to: 1, from: 2 }]);
     assert_both_ways!(TRANSFER, ByHand::<false> { to: 1, from: 2 });
     assert_both_ways!(TRANSFER, ByHand::<true> { to: 2, from: 1 });
-    let envelope = distribute::message::Envelope::new(&TRANSFER).unwrap();
+    let envelope = distribute::__companion::bare_envelope(&TRANSFER).unwrap();
     assert_eq!(envelope.decode(), Ok(Swapped { to: 1, from: 2 }));
 }

@@ -7,7 +7,7 @@ use distribute::error::ShapesError;
 use distribute::message::Shapes;
 
 use super::calls::{new, old};
-use super::types;
+use super::{MISSING, types};
 
 /// A file of format 1, which all later versions must read.
 const STORED: &str = include_str!("shapes.txt");
@@ -27,7 +27,7 @@ fn checked(shapes: &Shapes, content: impl AsRef<[u8]>) -> Result<(), ShapesError
     result
 }
 
-fn edits(earlier: &Shapes, today: &Shapes) -> Vec<String> {
+pub(super) fn edits(earlier: &Shapes, today: &Shapes) -> Vec<String> {
     match checked(today, earlier.to_string()) {
         Ok(()) => Vec::new(),
         Err(ShapesError::Incompatible { edits, .. }) => edits,
@@ -100,15 +100,14 @@ fn hole_may_move_but_not_be_skipped() {
         struct Old { opaque: Opaque, a: u8, b: u8 }
         #[message(tag = "t")]
         struct New { opaque: Opaque, b: u8, a: u8 }
-        #[message(tag = "t")]
+        #[message(tag = "t", removed = "opaque")]
         struct Removed { b: u8, a: u8 }
     }
-    let (old, new) = (Shapes::new().message::<Old>(), Shapes::new().message::<New>());
-    assert_eq!(edits(&old, &old), [""; 0]);
-    assert_eq!(edits(&old, &new), [""; 0]);
+    let old = Shapes::new().message::<Old>();
+    assert_eq!(edits(&old, &Shapes::new().message::<New>().allow("New.opaque")), [""; 0]);
     assert!(edits(&old, &Shapes::new().message::<Removed>())[0].ends_with("unknown shape cannot be moved"));
-    assert!(edits(&old, &old.clone().strict())[0].starts_with("message t: Old.opaque: its shape is unknown"));
-    assert_eq!(edits(&old, &old.clone().strict().allow("Old.opaque")), [""; 0]);
+    assert!(edits(&old, &old)[0].starts_with("message t: Old.opaque: its shape is unknown"));
+    assert_eq!(edits(&old, &old.clone().allow("Old.opaque")), [""; 0]);
 }
 
 #[test]
@@ -154,12 +153,12 @@ fn default_makes_a_new_field_compatible() {
         #[message(tag = "t")]
         struct Required { price: Cents, count: u32 }
     }
-    let old = Shapes::new().strict().message::<Old>();
-    let new = Shapes::new().strict().message::<New>();
+    let old = Shapes::new().message::<Old>();
+    let new = Shapes::new().message::<New>();
     assert_eq!(edits(&old, &new), [""; 0]);
     assert_eq!(edits(&new, &old), [""; 0]);
-    let expected = "message t: this build refuses the earlier one: Required.count: expected u32, found no such field";
-    assert_eq!(edits(&old, &Shapes::new().strict().message::<Required>()), [expected]);
+    let expected = format!("message t: this build refuses the earlier one: Required.count: expected u32, {MISSING}");
+    assert_eq!(edits(&old, &Shapes::new().message::<Required>()), [expected]);
 }
 
 #[test]
@@ -173,6 +172,8 @@ fn all_earlier_shapes_of_a_stored_type_are_checked() {
         struct Third { id: u64, bio: Option<String> }
         #[message(tag = "user")]
         struct Reused { id: u64, reset_token: Option<u8> }
+        #[message(tag = "user", removed = "reset_token")]
+        struct Declared { id: u64, bio: Option<String> }
     }
     let file = tempfile::NamedTempFile::new().unwrap();
     // As version 0.1.1 writes it.
@@ -182,10 +183,11 @@ fn all_earlier_shapes_of_a_stored_type_are_checked() {
         assert_eq!(std::fs::read_to_string(&file).unwrap().matches("\nmessage ").count(), 2);
     }
     let third = Shapes::new().stored::<Third>();
-    assert_eq!(third.check(&file), Ok(()));
-    let error = third.clone().strict().check(&file).unwrap_err().to_string();
+    let error = third.check(&file).unwrap_err().to_string();
     assert!(error.contains("Third.bio: `reset_token` is read as `bio`"), "{error}");
-    assert_eq!(third.clone().strict().allow("Third.bio").check(&file), Ok(()));
+    assert!(error.contains("Third.reset_token: this build drops it"), "{error}");
+    assert_eq!(third.clone().allow("Third.bio").allow("Third.reset_token").check(&file), Ok(()));
+    assert_eq!(Shapes::new().stored::<Declared>().check(&file), Ok(()));
     let error = Shapes::new().stored::<Reused>().check(&file).unwrap_err().to_string();
     assert!(error.contains("an older one has stored: Reused.reset_token: expected u8, found string"), "{error}");
 
@@ -195,19 +197,19 @@ fn all_earlier_shapes_of_a_stored_type_are_checked() {
 }
 
 #[test]
-fn strict_check_fails_if_it_cannot_see_the_earlier_type() {
+fn check_fails_if_it_cannot_see_the_earlier_type() {
     types! {
         #[message(tag = "t")]
         struct Old { price: rust_decimal::Decimal }
         #[message(tag = "t")]
         struct New { price: u64 }
     }
-    let found = edits(&Shapes::new().message::<Old>(), &Shapes::new().strict().message::<New>());
+    let found = edits(&Shapes::new().message::<Old>(), &Shapes::new().message::<New>());
     assert_eq!(found, ["message t: New.price: it has changed, and this check cannot see into its earlier type"]);
 }
 
 #[test]
-fn strict_check_rejects_another_version_of_a_nested_message() {
+fn check_rejects_another_version_of_a_nested_message() {
     use distribute::Message;
     use serde::{Deserialize, Serialize};
 
@@ -218,7 +220,7 @@ fn strict_check_rejects_another_version_of_a_nested_message() {
     }
 
     #[derive(Serialize, Deserialize, Message)]
-    #[message(tag = "price", version = 2, previous = Euros)]
+    #[message(tag = "price", version = 2, previous = Euros, same_fields = true)]
     struct Cents {
         amount: u64,
     }
@@ -266,11 +268,13 @@ fn strict_check_rejects_another_version_of_a_nested_message() {
         (order!(Vec<Option<Euros>>), order!(Vec<Option<Cents>>)),
     ];
     for (earlier, today) in edited {
-        assert_eq!(edits(&earlier, &today), [""; 0]);
-        assert_eq!(edits(&today, &today.clone().strict()), [""; 0]);
-        let edits = edits(&earlier, &today.strict());
-        assert_matches!(&edits[..], [edit] if edit.contains("Order.price") && edit.contains("its version has changed"));
+        assert_eq!(edits(&today, &today), [""; 0]);
+        let edits = edits(&earlier, &today);
+        assert!(
+            !edits.is_empty()
+                && edits.iter().all(|edit| edit.contains("Order.price") && edit.contains("expected version"))
+        );
     }
-    assert_eq!(edits(&order!(Euros), &order!(Taxed).strict()), [""; 0]);
-    assert_eq!(edits(&order!(Euros), &order!(Cents).strict().allow("Order.price")), [""; 0]);
+    assert_eq!(edits(&order!(Euros), &order!(Taxed)), [""; 0]);
+    assert_eq!(edits(&order!(Euros), &order!(Cents).allow("Order.price")), [""; 0]);
 }

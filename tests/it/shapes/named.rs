@@ -137,7 +137,7 @@ async fn actor_replies_and_gets_bound_addresses() {
 #[tokio::test(start_paused = true)]
 async fn older_versions_are_converted_from_and_to_both_formats() {
     types! {
-        #[message(tag = "event", version = 2, previous = Event)]
+        #[message(tag = "event", version = 2, previous = Event, same_fields = true)]
         #[serde(tag = "type")]
         enum Tagged { Event { id: u32 } }
 

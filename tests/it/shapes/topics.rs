@@ -3,7 +3,7 @@
 use distribute::{Message, Node, Topic};
 use kit::{World, secs, start_cluster, within};
 
-use super::{strict_and_guessing, types};
+use super::types;
 
 types! {
     #[message(tag = "price")]
@@ -47,12 +47,13 @@ async fn forwarded_value_of_any_size_is_read_by_name() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn value_of_a_strict_node_is_not_guessed() {
+async fn renamed_field_is_not_guessed() {
     types! {
         #[message(tag = "price")]
         struct Replaced { ask: u32, bid: u32, venue: Option<String> }
     }
     let read =
-        published::<_, Replaced>(&strict_and_guessing().await, &New { ask: 2, bid: 1, note: Some("x".into()) }).await;
+        published::<_, Replaced>(&World::new(34).cluster(2).await, &New { ask: 2, bid: 1, note: Some("x".into()) })
+            .await;
     assert_eq!(read, [Replaced { ask: 2, bid: 1, venue: None }]);
 }

@@ -168,7 +168,7 @@ async fn value_without_read_back_fails_at_the_receiver() {
 
 #[test]
 fn envelope_is_always_read_back() {
-    for envelope in [Envelope::new(&unreadable()), Envelope::with_shape(&vec![unreadable()])] {
+    for envelope in [Envelope::new(&unreadable()), Envelope::new(&vec![unreadable()])] {
         assert!(envelope.unwrap_err().to_string().contains("round-trip"));
     }
 }

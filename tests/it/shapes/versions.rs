@@ -130,9 +130,8 @@ async fn drop_of_a_converted_reply_to_is_reported() {
     assert_eq!(reply, Err(CallError::NoReply));
 }
 
-/// The version of a field is not part of the schema, so it does not prevent reading.
 #[tokio::test(start_paused = true)]
-async fn field_of_another_version_without_a_conversion_is_read_by_name() {
+async fn field_of_another_version_without_a_conversion_is_refused() {
     types! {
         #[message(tag = "order", version = 2)]
         struct Later { item: String, id: u64 }
@@ -144,7 +143,11 @@ async fn field_of_another_version_without_a_conversion_is_read_by_name() {
         struct New(Later);
     }
     let later = || Later { item: "tea".into(), id: 300 };
-    assert_eq!((sent(Old(first())).await, sent(New(later())).await), (Ok(New(later())), Ok(Old(first()))));
+    assert_eq!(
+        sent(Old(first())).await,
+        refused::<New>("New: expected version 2, found 1; give its type a `previous` one")
+    );
+    assert_eq!(sent(New(later())).await, refused::<Old>("Old: expected version 1, found 2; update the reader first"));
     assert_eq!(sent(first()).await, refused::<Later>("expected version 2, found 1"));
     assert_eq!(sent(vec![later()]).await, refused::<Vec<First>>("expected version 1, found 2"));
 }

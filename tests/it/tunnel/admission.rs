@@ -13,7 +13,7 @@ use super::{DOUBLE, OFFICE, Site, URL, call_both_ways, port_80};
 #[tokio::test(start_paused = true)]
 async fn wrong_cookie_is_named_and_does_not_lock_out_its_address() {
     let site = Site::new(1).await;
-    let stranger = site.world.builder_at("stranger", (ip(OFFICE), 1).into()).cookie(Cookie::generate());
+    let stranger = site.world.with_cookie(Cookie::generate()).builder_at("stranger", (ip(OFFICE), 1).into());
     let stranger = stranger.tunnel(URL).start().await.unwrap();
     let report = within(secs(1), stranger.join_report()).await;
     assert_eq!(report.failed().collect::<Vec<_>>(), [(&Seed::Tunnel, &ConnectError::Auth(AuthError::WrongCookie))]);

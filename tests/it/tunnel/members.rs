@@ -119,9 +119,9 @@ async fn node_reaches_all_members_of_a_large_cluster() {
 #[tokio::test(start_paused = true)]
 #[cfg(feature = "full")]
 async fn cookie_rotates_under_a_tunnel() {
-    let [old, new] = [(); 2].map(|()| Cookie::generate());
-    let site = Site::with(1, 3, |builder| builder.cookie(old.clone())).await;
-    let node = site.join_with(site.distant(OFFICE).cookie(old.clone()).tunnel(URL)).await;
+    let site = Site::with(1, 3, |builder| builder).await;
+    let [old, new] = [site.world.cookie.clone(), Cookie::generate()];
+    let node = site.join(OFFICE).await;
     let calls = Calls::start(&node, &site.members).await;
     let all = || site.members.iter().chain([&node]).map(Node::trust);
     for trust in all() {
@@ -139,7 +139,7 @@ async fn cookie_rotates_under_a_tunnel() {
 #[tokio::test(start_paused = true)]
 async fn unusable_urls_are_skipped() {
     let site = Site::new(2).await;
-    let stranger = site.world.builder("n", 3).cookie(Cookie::generate()).listen_for_tunnels(port_80());
+    let stranger = site.world.with_cookie(Cookie::generate()).builder("n", 3).listen_for_tunnels(port_80());
     let _stranger = stranger.start().await.unwrap();
     site.world.network.freeze(ip(4));
     let urls = ["ws://10.0.0.3", "ws://10.0.0.4", "ws://unknown.example", "ws://10.0.0.2:81", "ws://10.0.0.2"];

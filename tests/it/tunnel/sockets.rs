@@ -36,7 +36,7 @@ fn builder(name: &str, cookie: &Cookie) -> NodeBuilder {
     config.call_timeout = secs(60);
     config.connection.handshake_timeout = LONG;
     config.admission.max_handshakes = MAX_HANDSHAKES;
-    Node::builder(format!("{name}@127.0.0.1:0")).cookie(cookie.clone()).config(config)
+    Node::member(format!("{name}@127.0.0.1:0"), cookie.clone()).config(config)
 }
 
 async fn server(cookie: &Cookie) -> (Node, SocketAddr) {

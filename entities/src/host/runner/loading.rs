@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use distribute::__companion::{Loss, report_loss};
 use distribute::Bytes;
 use distribute::error::CodecError;
 use distribute::message::Envelope;
@@ -11,7 +12,7 @@ use super::{Runner, Stop};
 use crate::context::EntityContext;
 use crate::error::{StoreError, explain};
 use crate::host::Warning;
-use crate::host::activations::{Access, Failure, Loaded, Rest};
+use crate::host::activations::{Access, Failure, Loaded, Partial, Rest};
 use crate::host::kind::State;
 use crate::phase::Phase;
 use crate::protocol::Rejection;
@@ -23,10 +24,13 @@ use crate::{TARGET, catch_panic, lock};
 const MIN_BACKOFF: Duration = Duration::from_millis(100);
 const MAX_BACKOFF: Duration = Duration::from_secs(10);
 
+/// A state, and the part of its stored bytes that it lacks.
+type Decoded = (State, Option<Loss>);
+
 impl Runner<'_> {
     /// Loads the state, and runs the hook. Adds to `unsaved` if the index of timers is outdated.
     pub(super) async fn activate(self, backoff: Duration, unsaved: &mut Unsaved) -> Result<Loaded, Rest> {
-        let stored = self.load(backoff).await?;
+        let mut stored = self.load(backoff).await?;
         if self.activation.phase() != Phase::Open && !self.is_awaited() {
             return Err(Rest::Unloaded);
         }
@@ -38,15 +42,38 @@ impl Runner<'_> {
             return Err(self.unavailable(Rejection::Moved));
         }
         let digest = stored.state.as_deref().map(digest);
-        let state = self.prepare(&stored, backoff, unsaved).await;
-        if matches!(state, Err(Rest::Failed(_)))
-            && let Some(due) = stored.due
+        let prepared = self.prepare(&stored, backoff, unsaved).await;
+        if matches!(prepared, Err(Rest::Failed(_))) {
+            self.postpone_timer(&mut stored).await;
+        }
+        let (state, loss) = prepared?;
+        Ok(Loaded { state, stored: digest, partial: loss.map(|loss| Box::new(Partial { loss, stored })) })
+    }
+
+    /// Writes the same bytes with a later time, so that keys whose timers cannot run do not fill the first pages of the index.
+    pub(super) async fn postpone_timer(self, stored: &mut TimedState) {
+        if let Some(due) = stored.due
             && let Some(later) = self.host.timers.postpone(&self.activation.key, due, self.host.now())
         {
-            // The same bytes with a later time, so that failing keys do not fill the first pages of the index.
-            let _ = self.write(TimedState { due: Some(later), ..stored }, Outgoing::default(), digest, false).await;
+            stored.due = Some(later);
+            let _ = self.write(stored.clone(), Outgoing::default(), stored.state.as_deref().map(digest), false).await;
         }
-        Ok(Loaded { state: state?, stored: digest })
+    }
+
+    /// Returns the rejection of a change that would erase a field, and reports it.
+    pub(super) fn refusal(self, Partial { loss, .. }: &Partial) -> Rejection {
+        let kind = self.host.kind.name;
+        let key = &self.activation.key;
+        if let Some(node) = self.host.shards.node.upgrade() {
+            report_loss(&node, &format_args!("a change of an entity of `{kind}`"), loss);
+        }
+        let reason =
+            format!("a save would erase a part of the stored state: {loss}; for a rollback, see `accept_newer_state`");
+        if self.host.may_warn(Warning::Abort) {
+            tracing::warn!(target: TARGET, kind, ?key, reason, "change refused");
+            self.host.shards.remember("change refused", Some(key), &reason);
+        }
+        Rejection::Refused { reason, is_permanent: true }
     }
 
     /// Returns the reason for the activation: any call of the user, or else the first job.
@@ -73,17 +100,17 @@ impl Runner<'_> {
         })
     }
 
-    async fn prepare(self, stored: &TimedState, backoff: Duration, unsaved: &mut Unsaved) -> Result<State, Rest> {
+    async fn prepare(self, stored: &TimedState, backoff: Duration, unsaved: &mut Unsaved) -> Result<Decoded, Rest> {
         let key = &self.activation.key;
         let failed = |reason| self.failed(reason, false, backoff);
         let context = self.context().ok_or_else(|| self.unavailable(Rejection::Moved))?;
         let read = || match &stored.state {
             Some(bytes) => self.decode(bytes.clone(), &context),
-            None => Ok((self.host.kind.create)()),
+            None => Ok(((self.host.kind.create)(), None)),
         };
         let state = catch_panic(read).and_then(|state| state);
         self.host.set_readable(key, state.is_ok());
-        let mut state =
+        let (mut state, loss) =
             state.map_err(|reason| self.failed(format!("cannot read the stored state: {reason}"), true, backoff))?;
         let before = self.times(&state);
         match self.supervise((self.host.kind.activate)(&mut state, &context)).await {
@@ -94,11 +121,15 @@ impl Runner<'_> {
         }
         let times = self.times(&state).map_err(failed)?;
         self.host.shards.count(|counters| counters.activations += 1);
+        if loss.is_some() {
+            // The changes and messages of the hook are left to a host that can save them.
+            return Ok((state, loss));
+        }
         let has_new_times = before.as_ref() != Ok(&times);
         let is_forced = match (self.cause(), &before) {
             (Some(Access::Refresh), _) if has_new_times || stored.state.is_none() => {
                 unsaved.is_provisional = true;
-                return Ok(state);
+                return Ok((state, None));
             }
             (Some(Access::Timer), Ok(before)) => self.host.timers.force_postponed(key, before, &times, context.now()),
             _ => false,
@@ -108,9 +139,9 @@ impl Runner<'_> {
         unsaved.after_save = context.take_after_save();
         unsaved.outgoing = self.take_outgoing(&context).map_err(failed)?;
         if unsaved.changes_timers || !unsaved.after_save.is_empty() || !unsaved.outgoing.is_empty() {
-            unsaved.snapshot = Some(self.snapshot(&state, &context).map_err(failed)?);
+            unsaved.snapshot = Some(self.snapshot(&state).map_err(failed)?);
         }
-        Ok(state)
+        Ok((state, None))
     }
 
     fn unavailable(self, rejection: Rejection) -> Rest {
@@ -118,19 +149,23 @@ impl Runner<'_> {
         Rest::Unloaded
     }
 
-    fn decode(self, stored: Bytes, context: &EntityContext) -> Result<State, String> {
+    fn decode(self, stored: Bytes, context: &EntityContext) -> Result<Decoded, String> {
         let envelope = Envelope::from_bytes(stored).map_err(|error| explain(&error))?;
         let found = envelope.version();
         let own = self.host.kind.version;
         if found > own && !self.host.settings.accepts_newer_state {
             return Err(format!("it has version {found}, and this host has {own}; see `accept_newer_state`"));
         }
-        (self.host.kind.decode)(&envelope, context.node()).map_err(|error| match error {
+        let state = (self.host.kind.decode)(&envelope, context.node()).map_err(|error| match error {
             CodecError::Mismatch { ref reason, .. } if !reason.contains("#[serde") => format!(
                 "{error} (a new field needs `#[serde(default)]`, a new name `#[serde(alias)]`, and other edits a new version)"
             ),
             _ => explain(&error),
-        })
+        })?;
+        let loss =
+            if self.host.settings.accepts_newer_state { None } else { (self.host.kind.find_loss)(&envelope, &state) };
+        // Such a state may have fields that were removed long ago.
+        Ok((state, loss.filter(|loss| !loss.is_of_0_1)))
     }
 
     fn failed(self, reason: String, is_permanent: bool, backoff: Duration) -> Rest {

@@ -82,12 +82,12 @@ impl Runner<'_> {
         catch_panic(|| (self.host.kind.times)(state)).map_err(|reason| format!("the expression of a timer {reason}"))
     }
 
-    pub(super) fn snapshot(self, state: &State, context: &EntityContext) -> Result<Snapshot, String> {
-        Ok(Snapshot { state: Some(self.encode(state, context)?), times: self.times(state)? })
+    pub(super) fn snapshot(self, state: &State) -> Result<Snapshot, String> {
+        Ok(Snapshot { state: Some(self.encode(state)?), times: self.times(state)? })
     }
 
-    fn encode(self, state: &State, context: &EntityContext) -> Result<Envelope, String> {
-        let encoded = catch_panic(|| (self.host.kind.encode)(state, context.node()).map_err(|error| explain(&error)));
+    fn encode(self, state: &State) -> Result<Envelope, String> {
+        let encoded = catch_panic(|| (self.host.kind.encode)(state).map_err(|error| explain(&error)));
         let max = self.host.settings.max_state_size;
         let reason = match encoded.and_then(|encoded| encoded) {
             Ok(envelope) if envelope.body_len() <= max => {
@@ -184,9 +184,8 @@ impl Runner<'_> {
 
     /// Encodes a new `Default`. If that is random, it differs from the one with which the entity has started.
     fn fresh_default(self) -> Option<Envelope> {
-        let node = self.host.shards.node.upgrade()?;
         let kind = &self.host.kind;
-        catch_panic(|| (kind.encode)(&(kind.create)(), &node)).ok()?.ok()
+        catch_panic(|| (kind.encode)(&(kind.create)())).ok()?.ok()
     }
 
     pub(super) async fn write(

@@ -4,9 +4,8 @@ use std::pin::pin;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
-use distribute::__companion::max_message_size;
+use distribute::__companion::{bare_envelope, max_message_size};
 use distribute::error::{CallError, SendError};
-use distribute::message::Envelope;
 use distribute::node::WeakNode;
 use distribute::{Effect, Mailbox};
 use tokio::time::{Instant, sleep, timeout};
@@ -77,7 +76,7 @@ impl Client {
 
     pub(super) async fn update(&self, kind: &str, action: Action) -> Result<Output, StoreError> {
         let update = Update { kind: kind.to_owned(), action };
-        let encoded = Envelope::new(&update).map_err(|error| StoreError::Denied(explain(&error)))?.to_bytes();
+        let encoded = bare_envelope(&update).map_err(|error| StoreError::Denied(explain(&error)))?.to_bytes();
         check_size(&encoded)?;
         let share = Window::share(&update.action, encoded.len());
         drop(update);

@@ -3,6 +3,7 @@
 
 use std::ops::Range;
 
+use distribute::__companion::bare_envelope;
 use distribute::message::Envelope;
 use distribute::{Bytes, Message};
 use rusqlite::{Connection, Error, OptionalExtension, Result, params, params_from_iter};
@@ -263,7 +264,7 @@ pub(super) fn kinds(connection: &Connection) -> Result<Vec<String>> {
 }
 
 fn encode(value: &impl Message) -> Result<Bytes> {
-    Ok(Envelope::new(value).map_err(damaged)?.to_bytes())
+    Ok(bare_envelope(value).map_err(damaged)?.to_bytes())
 }
 
 fn first_column<M: Message>(row: &rusqlite::Row<'_>) -> Result<M> {

@@ -15,8 +15,7 @@ use super::{Events, NUMBERS, drained, send_numbers};
 pub(crate) async fn jobs_start_once_through_two_rolling_restarts(store: &str) {
     let directory = tempfile::tempdir().unwrap();
     let cookie = directory.path().join("cookie");
-    let node =
-        Node::builder("test@127.0.0.1:0").cookie(Cookie::load_or_generate(&cookie).unwrap()).start().await.unwrap();
+    let node = Node::member("test@127.0.0.1:0", Cookie::load_or_generate(&cookie).unwrap()).start().await.unwrap();
     let options = ["host", cookie.to_str().unwrap(), node.name().as_str(), store].join("\n");
     let start_host = || block_in_place(|| Process::start("queues::money::child", OPTIONS, &options));
     let mut hosts = vec![start_host(), start_host(), start_host()];

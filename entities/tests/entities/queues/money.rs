@@ -72,7 +72,7 @@ async fn child() {
     }
     let Ok(options) = std::env::var(OPTIONS) else { return };
     let [role, cookie, seed, store] = options.lines().collect::<Vec<_>>()[..] else { panic!("{options}") };
-    let node = Node::builder(format!("{role}@127.0.0.1:0")).cookie(Cookie::load(cookie).unwrap());
+    let node = Node::member(format!("{role}@127.0.0.1:0"), Cookie::load(cookie).unwrap());
     let node = node.join(seed).start().await.unwrap();
     node.ready().await.unwrap();
     #[cfg(all(feature = "replicated", unix))]
@@ -117,7 +117,7 @@ impl Bank {
     async fn without_processes(store: String) -> Self {
         let directory = tempfile::tempdir().unwrap();
         let cookie = Cookie::load_or_generate(directory.path().join("cookie")).unwrap();
-        let node = Node::builder("test@127.0.0.1:0").cookie(cookie).start().await.unwrap();
+        let node = Node::member("test@127.0.0.1:0", cookie).start().await.unwrap();
         Self {
             directory,
             node,

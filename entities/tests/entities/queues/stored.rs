@@ -83,7 +83,7 @@ async fn import_backlog(node: &Node, store: impl Store + Clone, files: &[Vec<u8>
 
 /// Checks a store that has no queues.
 pub(crate) async fn opens_first_format(store: impl Store + Clone) {
-    let node = Node::builder("a@127.0.0.1:0").cookie(Cookie::generate()).start().await.unwrap();
+    let node = Node::member("a@127.0.0.1:0", Cookie::generate()).start().await.unwrap();
     import_backlog(&node, store, &KINDS.map(|kind| std::fs::read(fixture(kind)).unwrap())).await;
 }
 

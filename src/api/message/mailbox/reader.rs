@@ -1,5 +1,6 @@
 //! The reading end of a mailbox, without the type of its messages.
 
+use std::cell::LazyCell;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -259,7 +260,9 @@ impl Reader {
     /// Reports an undecodable message of the current batch to its sender, the log and the hooks.
     #[cold]
     fn report_undecodable(&mut self, error: CodecError, body: &[u8], slot: &mut dyn Slot) -> Box<UndecodableMessage> {
-        let MessageBatch { schema, from, .. } = current(&self.batch);
+        let MessageBatch { schema, from, call, .. } = current(&self.batch);
+        // The sender of a call gets the error.
+        self.missed.add(call.is_none().into());
         let schema = schema.clone();
         let from = from.clone();
         self.undecodable += 1;
@@ -270,11 +273,15 @@ impl Reader {
         };
         from.messages().refused(reason);
         let mut unread = Unread { sent: &schema, own: (self.kind)(), body, slot };
+        let own_tag = &unread.own.schema.tag;
+        let cause = LazyCell::new(|| unread.cause(&error));
         let mut reason = || match reason {
-            DecodeFailure::Malformed => unread.cause(&error),
+            DecodeFailure::Malformed => cause.clone(),
             reason => format!("{reason:?}"),
         };
         self.shared.event_log.undecodable_message(self.serial, &from.peer, &schema.tag, schema.version, &mut reason);
+        self.shared.record_type_fault(&format_args!("a message to a mailbox of `{own_tag}`"), &mut || cause.clone());
+        drop(cause);
         let refused = UndecodableMessage {
             mailbox: self.id(),
             from: from.peer.clone(),

@@ -4,7 +4,7 @@ use std::any::{Any, TypeId, type_name};
 
 use bytes::Bytes;
 
-use crate::api::message::types::{Message, decode_own, named, read_back};
+use crate::api::message::types::{Message, decode_own, named, read_back, type_info};
 use crate::codec::{self, Encoded, Format};
 use crate::error::{CodecError, SendError};
 use crate::session::outbox::Body;
@@ -78,6 +78,9 @@ impl<M: Message> AnyUnsent for Unsent<M> {
 
     fn encode(&self, out: &mut Vec<u8>) -> Result<Format, CodecError> {
         let Self::Value(message) = self else { unreachable!("an encoded message has a body") };
+        if type_info::<M>().needs_names() && codec::encode_named(message, out) {
+            return Ok(Format::Named);
+        }
         codec::encode_with(message, out, M::encode, read_back::<M>()).map_err(|error| named(type_name::<M>(), error))
     }
 

@@ -1,8 +1,8 @@
 //! Compares a type of this build with its shape in a file.
 
-use super::file::{Entry, Usage};
+use super::file::{Entry, Kind, Usage};
 use crate::api::message::reading::{check_schema, compare};
-use crate::codec::shape::{OwnShape, Plan, Remark, Scope, Shape, Upgrades};
+use crate::codec::shape::{Dropped, OwnShape, Plan, Remark, Scope, Shape, Upgrades};
 use crate::error::CodecError;
 use crate::session::schemas::TypeInfo;
 
@@ -13,8 +13,6 @@ const STORED: &str = "this build refuses state that an older one has stored";
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Severity {
     Note,
-    /// It fails a strict check.
-    Guess,
     Fault,
 }
 
@@ -48,18 +46,17 @@ pub(super) fn blind_spots(own: &OwnShape) -> Vec<Finding> {
         findings.push(Finding::at(Severity::Note, path, "serde reads it by name, and this check cannot see into it"));
     }
     for path in own.if_panics_abort().holes().into_iter().filter(|path| !holes.contains(path)) {
-        let text = "with `panic = \"abort\"`, it is read by position; use a struct instead of the tuple";
+        let text = "with `panic = \"abort\"`, its shape is unknown, and it is sent more slowly; use a struct instead of the tuple";
         findings.push(Finding::at(Severity::Note, path, text));
     }
     for path in holes {
-        let text = "its shape is unknown, so it is read by position; use a struct instead of a tuple";
-        findings.push(Finding::at(Severity::Guess, path, text));
+        let text = "its shape is unknown, so this check cannot see into it; use a struct instead of a tuple";
+        findings.push(Finding::at(Severity::Fault, path, text));
     }
     findings
 }
 
-/// With `is_strict`, the edits must also work between nodes with `strict_names`.
-pub(super) fn differences(entry: &Entry, own: TypeInfo, is_strict: bool) -> Vec<Finding> {
+pub(super) fn differences(entry: &Entry, own: TypeInfo) -> Vec<Finding> {
     let is_running = entry.usage != Usage::Earlier;
     let by_this = if is_running { FORWARDS } else { STORED };
     let (Some(old), Some(new)) = (&entry.shape, own.shape.as_ref().map(OwnShape::for_tests)) else {
@@ -82,41 +79,42 @@ pub(super) fn differences(entry: &Entry, own: TypeInfo, is_strict: bool) -> Vec<
             // These are blind spots.
             if !holes.iter().any(|hole| path.strip_prefix(hole).is_some_and(|rest| !rest.contains(char::is_alphabetic)))
             {
-                findings.push(Finding::at(Severity::Guess, path, &text));
+                findings.push(Finding::at(Severity::Fault, path, &text));
             }
         }
         for path in plan.iter().flat_map(Plan::uncompared) {
             findings.push(Finding::at(
-                Severity::Guess,
+                Severity::Fault,
                 path,
                 "it has changed, and this check cannot see into its earlier type",
             ));
         }
-        findings.extend(misreadings(&plan));
-        findings.extend(refusals(by_this, plan, Scope::All));
-        if is_running {
-            let writer = (&own.schema, Ok(new.shape.with_strictness(is_marked)));
-            let plan = compare(writer, (&entry.schema, Ok(old)), &Upgrades::new());
-            findings.extend(misreadings(&plan));
-            findings.extend(refusals(BACKWARDS, plan, Scope::Shared));
+        // States of version 0.1 stay writable without a declaration.
+        if is_marked && entry.kind == Kind::Message && (is_running || old.is_complete()) {
+            findings.extend(plan.iter().flat_map(|plan| new.dropped_by(plan)).map(undeclared_removal));
         }
+        findings.extend(refusals(by_this, plan, Scope::All));
         findings
     };
-    let mut findings = compare_as(is_strict);
-    for mut finding in if is_strict { compare_as(false) } else { Vec::new() } {
-        if let Some(path) = finding.path.as_ref().filter(|_| findings.iter().all(|known| known.text != finding.text)) {
+    let mut findings = compare_as(true);
+    if is_running {
+        let plan = compare((&own.schema, Ok(new.shape.clone())), (&entry.schema, Ok(old)), &Upgrades::new());
+        findings.extend(refusals(BACKWARDS, plan, Scope::Shared));
+    }
+    // The guesses about the values of version 0.1 also reveal renames that lack an alias.
+    for mut finding in compare_as(false) {
+        if let Some(path) = finding.path.as_ref().filter(|_| findings.iter().all(|known| known.path != finding.path)) {
             finding.text +=
-                &format!(" (with `strict_names`, only names count; if that is right here, use `.allow({path:?})`)");
+                &format!(" (only names count since version 0.2; if that is right here, use `.allow({path:?})`)");
             findings.push(finding);
         }
     }
     findings
 }
 
-fn misreadings(plan: &Result<Plan, CodecError>) -> impl Iterator<Item = Finding> {
-    let text = "its version has changed, but a reader ignores the version of a nested message; give each field with another \
-                meaning a new name instead, or also raise the version of the outermost message";
-    plan.iter().flat_map(Plan::unconverted).map(|path| Finding::at(Severity::Guess, path, text))
+fn undeclared_removal(Dropped { path, declaration }: Dropped) -> Finding {
+    let remedy = format!("`#[serde(alias)]` if it was renamed, and otherwise `#[message(removed = {declaration:?})]`");
+    Finding::at(Severity::Fault, path, &format!("this build drops it; add {remedy}"))
 }
 
 fn refusals(by: &str, plan: Result<Plan, CodecError>, scope: Scope) -> Vec<Finding> {

@@ -164,7 +164,7 @@ impl Settings {
         self.check_features()?;
         let missing = "it is not set; give the node a name with an address of its host, such as shop@10.0.0.2";
         let name = self.name()?.ok_or_else(|| self.invalid(Setting::NodeName, missing))?;
-        let mut builder = Node::builder(&name).strict_names();
+        let mut builder = NodeBuilder::new(&name);
         if let Some(cluster) = self.cluster()? {
             builder = builder.cluster(cluster);
         }
@@ -177,7 +177,7 @@ impl Settings {
         let builder = self.add_tunnels(builder)?;
         let identity = self.identity()?;
         let renewal = identity.pem.as_ref().and_then(|pem| Renewal::new(self, pem)).map(Box::new);
-        Ok(NodeBuilder { renewal, ..builder.identity(identity) })
+        Ok(NodeBuilder { renewal, ..builder.with_identity(identity) })
     }
 
     fn check_features(&self) -> Result<(), SettingsError> {

@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use super::NodeBuilder;
 use super::credentials::NodeCredentials;
-use crate::api::node::handle::Node;
 use crate::config::Config;
 use crate::id::{DEFAULT_PORT, IntoNodeName};
 use crate::shared::Shared;
@@ -49,13 +48,12 @@ impl NodeBuilder {
             let port = fastrand::Rng::with_seed(Network::system().new_seed()).u16(DEFAULT_PORT + 1..);
             name = name.with_port(port).expect("the name of a guest is short");
         }
-        let builder = Node::builder(name).hidden().config(guest_config());
+        let builder = Self::new(name).hidden().config(guest_config());
         Self { cluster: Ok(keys.grant.cluster.clone()), identity: Some(NodeCredentials::Guest(keys)), ..builder }
     }
 
     pub(crate) fn of_gate(name: impl IntoNodeName, member: &Shared) -> Self {
-        let config = Config { strict_names: member.config.strict_names, ..gate_config() };
-        Self { cluster: Ok(member.cluster.clone()), purpose: Purpose::Hidden, config, ..Node::builder(name) }
+        Self { cluster: Ok(member.cluster.clone()), purpose: Purpose::Hidden, config: gate_config(), ..Self::new(name) }
     }
 
     pub(crate) fn with_gate(self, state: Arc<GateState>, network: Network) -> Self {

@@ -16,6 +16,7 @@ use crate::api::registry::{self, ConflictPolicy, NameFilter};
 use crate::api::stats;
 #[cfg(feature = "macros")]
 use crate::api::{inspect, manage};
+use crate::codec::shape::check_definitions;
 use crate::config::{Config, LoweredLimit, Role};
 #[cfg(feature = "tunnel")]
 use crate::connection::tunnel::TunnelRole;
@@ -119,7 +120,8 @@ fn check(mut builder: NodeBuilder) -> Result<(BindOptions, RunOptions), StartErr
     if let Some(address) = known_addresses(&name, &seeds, &builder.advertise).find(|address| !is_dialable(*address)) {
         return Err(StartError::InvalidAddress(address));
     }
-    let identity = builder.identity.ok_or(StartError::NoIdentity)?;
+    let identity = builder.identity.expect("each builder gets credentials before it starts");
+    check_definitions().map_err(|reason| StartError::AmbiguousVersion { reason: reason.to_owned() })?;
     if identity.role() == Role::Guest && !has_seeds {
         let reason = "a guest needs the address of a gate; call `join`, `discover` or `tunnel`".to_owned();
         return Err(IdentityError::InvalidGuest { reason }.into());
@@ -340,6 +342,6 @@ mod tests {
         assert_eq!(planned(&[], true, None), BootstrapPlan::Expect(usize::MAX));
         assert_eq!(planned(&["b"], true, Some(3)), BootstrapPlan::Expect(3));
         assert_eq!(planned(&["b"], true, Some(1)), BootstrapPlan::Found);
-        assert_eq!(Node::builder("a@h:1").bootstrap_expect(0).bootstrap_expect, Some(1));
+        assert_eq!(NodeBuilder::new("a@h:1").bootstrap_expect(0).bootstrap_expect, Some(1));
     }
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use crate::api::message::coder::Coder;
-use crate::api::message::reading::{Slot, read};
+use crate::api::message::reading::{Slot, cause, read};
 use crate::codec::Format;
 use crate::error::{CallError, CodecError, SendError};
 use crate::id::{NodeId, NodeName};
@@ -191,8 +191,10 @@ fn read_response(
     body: Bytes,
     slot: &mut dyn Slot,
 ) -> Result<(), CallError> {
-    with_decoding_node(shared, || read(&call_schema.schema, own, body, slot))
-        .map_err(|source| CallError::BadResponse { method: method.to_owned(), source })
+    with_decoding_node(shared, || read(&call_schema.schema, own, body, slot)).map_err(|source| {
+        shared.record_type_fault(&format_args!("a response of `{}`", method.escape_debug()), &mut || cause(&source));
+        CallError::BadResponse { method: method.to_owned(), source }
+    })
 }
 
 /// Returns the error for a request of another type than the method takes.

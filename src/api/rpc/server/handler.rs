@@ -1,5 +1,7 @@
 //! Handlers of methods.
 
+use crate::event_log::Reason;
+use std::cell::LazyCell;
 use std::future::Future;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
@@ -401,15 +403,21 @@ fn read_request(
     let decoded = with_decoding_node(reply.shared(), || read(&call_schema.schema, request, body.clone(), slot));
     let unread = Unread { sent: &call_schema.schema, own: request, body: &body, slot };
     decoded.map_err(|error| reject_request(reply, call, call_schema, unread, &error))?;
-    match call_schema.response.as_ref().map(|expected| check_response(expected, response, || is_strict(reply))) {
+    match call_schema.response.as_ref().map(|expected| check_response(expected, response)) {
         Some(Err(error)) => Err(reject_response(reply, call, call_schema, &error)),
         _ => Ok(()),
     }
 }
 
-/// Returns whether the caller gets responses that it must not guess.
-fn is_strict(reply: &Responder) -> bool {
-    reply.session().is_some() && reply.shared().config.strict_names
+/// Reports a call whose types do not fit to the log and to the health.
+pub(super) fn report_undecodable(shared: &Shared, call: &CallState, call_schema: &CallSchema, reason: Reason<'_>) {
+    let method = &call_schema.method;
+    let reason = LazyCell::new(reason);
+    shared.event_log.undecodable_request(&call.caller, method, &mut || reason.clone());
+    // A person has typed the requests of the tool.
+    if !call_schema.wants_names() {
+        shared.record_type_fault(&format_args!("a call of `{}`", method.escape_debug()), &mut || reason.clone());
+    }
 }
 
 /// Logs why a request cannot be decoded, and tells the caller.
@@ -422,7 +430,7 @@ fn reject_request(
     error: &CodecError,
 ) -> CallStatus {
     let Unread { sent, own, .. } = unread;
-    reply.shared().event_log.undecodable_request(&call.caller, &call_schema.method, &mut || {
+    report_undecodable(reply.shared(), call, call_schema, &mut || {
         let cause = unread.cause(error);
         format!(
             "cannot read {:?} version {} as {:?} version {}: {cause}",
@@ -449,7 +457,7 @@ fn reject_request(
 #[cold]
 fn reject_response(reply: &Responder, call: &CallState, call_schema: &CallSchema, error: &CodecError) -> CallStatus {
     let explanation = Explanation::new(Cause::Incompatible, &format!("caller cannot read the response: {error}"));
-    reply.shared().event_log.undecodable_request(&call.caller, &call_schema.method, &mut || explanation.reason.clone());
+    report_undecodable(reply.shared(), call, call_schema, &mut || explanation.reason.clone());
     reply.explain(CallStatus::BadRequest, explanation);
     CallStatus::BadRequest
 }

@@ -44,7 +44,7 @@ impl StreamedCall {
     }
 
     pub(super) fn log_undecodable(&self, reason: crate::event_log::Reason<'_>) {
-        self.reply.shared().event_log.undecodable_request(&self.state.caller, &self.call_schema.method, reason);
+        super::handler::report_undecodable(self.reply.shared(), &self.state, &self.call_schema, reason);
     }
 
     pub(super) fn interrupt(&self, reason: &str) {

@@ -4,7 +4,7 @@ use std::collections::{HashMap, HashSet};
 
 use super::alike::folded;
 use super::{Planner, Tail, describe, refuse};
-use crate::codec::path::label;
+use crate::codec::path::{MISSING_FIELD, label};
 use crate::codec::shape::notes::{Note, Presence};
 use crate::codec::shape::plan::{Access, Fields, Link, Links, Missing, Op};
 use crate::codec::shape::{Member, Part, PartId};
@@ -17,13 +17,14 @@ fn names(members: &[Member]) -> impl DoubleEndedIterator<Item = (&str, usize)> {
 }
 
 impl Planner<'_> {
-    /// Returns for each member of the writer its position at the reader. `part` has the writer's members, unless they are
+    /// Returns for each member of the writer its position at the reader. `part` and `own` have the members, unless they are
     /// arguments.
     pub(super) fn pair(
         &mut self,
         part: Option<PartId>,
         from: &[Member],
         to: &[Member],
+        own: Option<PartId>,
     ) -> Result<Vec<Option<usize>>, CodecError> {
         self.work(names(from).chain(names(to)).map(|(name, _)| 4 + name.len()).sum())?;
         let positions: HashMap<_, _> = names(to).collect();
@@ -43,7 +44,8 @@ impl Planner<'_> {
         let similar: HashMap<_, _> =
             names(to).rev().filter(|(_, at)| !is_taken[*at]).map(|(name, at)| (folded(name), at)).collect();
         for (member, pair) in from.iter().zip(&mut pairs).filter(|(_, pair)| pair.is_none()) {
-            if let Some(&at) = member.names.iter().find_map(|name| similar.get(&folded(name)))
+            if !self.is_removed(own, member)
+                && let Some(&at) = member.names.iter().find_map(|name| similar.get(&folded(name)))
                 && !is_taken[at]
                 && (may_share || self.may_fit(member.part, to[at].part)?)
             {
@@ -53,7 +55,7 @@ impl Planner<'_> {
         }
         if pairs.iter().enumerate().all(|(at, to)| to.is_none_or(|to| to == at)) {
             for (at, pair) in pairs.iter_mut().enumerate().take(to.len()) {
-                if pair.is_none() && self.is_alike(from[at].part, to[at].part)? {
+                if pair.is_none() && !self.is_removed(own, &from[at]) && self.is_alike(from[at].part, to[at].part)? {
                     *pair = Some(at);
                 }
             }
@@ -61,8 +63,14 @@ impl Planner<'_> {
         Ok(pairs)
     }
 
+    fn is_removed(&self, own: Option<PartId>, member: &Member) -> bool {
+        own.is_some_and(|own| self.reader.has_removed(own, member))
+    }
+
+    /// `skipping` is the reader's part, if it accepts members that it lacks.
     fn links(
         &mut self,
+        skipping: Option<PartId>,
         from: &[Member],
         to: &[Member],
         pairs: &[Option<usize>],
@@ -72,7 +80,8 @@ impl Planner<'_> {
         for (at, (member, pair)) in from.iter().zip(pairs).enumerate() {
             let sent = &member.names[0];
             let Some(pair) = *pair else {
-                all.push(Link { name: sent.clone(), part: member.part, to: None });
+                let dropped_by = skipping.filter(|_| !self.is_removed(skipping, member));
+                all.push(Link { name: sent.clone(), part: member.part, to: None, dropped_by });
                 continue;
             };
             let taken = &to[pair];
@@ -81,7 +90,7 @@ impl Planner<'_> {
                 &taken.names[0]
             });
             let op = self.op(member.part, taken.part, tail(at));
-            all.push(Link { name: name.clone(), part: member.part, to: Some((pair, op)) });
+            all.push(Link { name: name.clone(), part: member.part, to: Some((pair, op)), dropped_by: None });
         }
         Links { all, by_name: names(from).map(|(name, at)| (name.to_owned(), at)).into_tree() }
     }
@@ -89,19 +98,21 @@ impl Planner<'_> {
     pub(super) fn guess_rename(&mut self, sent: &str, taken: &str) {
         let sent = label(sent);
         let taken = label(taken);
-        let remedy = format!("if it was renamed, add `#[serde(alias = \"{sent}\")]`, and otherwise use `strict_names`");
+        let remedy =
+            format!("if it was renamed, add `#[serde(alias = \"{sent}\")]`, and otherwise declare it as `removed`");
         self.guess(&taken, format!("`{sent}` is read as `{taken}`; {remedy}"));
     }
 
     pub(super) fn variants(
         &mut self,
         part: PartId,
-        to: &[Member],
+        own: PartId,
         other: Option<u32>,
         tail: Tail,
     ) -> Result<Op, CodecError> {
         let from = self.writer.parts[part].members();
-        let pairs = self.pair(Some(part), from, to)?;
+        let to = self.reader.parts[own].members();
+        let pairs = self.pair(Some(part), from, to, Some(own))?;
         // The decoder rejects a number beyond its variants, or takes it for `other`, which has no content.
         let is_positional = pairs.iter().zip(from).enumerate().all(|(at, (pair, variant))| match other {
             _ if *pair == Some(at) => true,
@@ -114,7 +125,7 @@ impl Planner<'_> {
                     && pair.is_none_or(|to| to == other as usize)
             }
         });
-        Ok(Op::Enum { variants: self.links(from, to, &pairs, |_| tail), other, is_positional })
+        Ok(Op::Enum { variants: self.links(other.map(|_| own), from, to, &pairs, |_| tail), other, is_positional })
     }
 
     /// `part` has the reader's fields, unless they are arguments.
@@ -138,9 +149,10 @@ impl Planner<'_> {
                 return Ok(refuse(&twice.names[0], "expected one field, found it also under an alias".to_owned()));
             }
         }
+        let undeclared: Vec<_> = skipped.into_iter().filter(|field| !self.is_removed(part, field)).collect();
         let mut missing = Vec::new();
         for (at, field) in to.iter().enumerate().filter(|(at, _)| !filled.contains(at)) {
-            if let Some(refusal) = self.refuse_if_moved(&skipped, field)? {
+            if let Some(refusal) = self.refuse_if_moved(&undeclared, field)? {
                 return Ok(refusal);
             }
             let content = &self.reader.parts[self.content(self.reader, field.part)?];
@@ -153,6 +165,7 @@ impl Planner<'_> {
                 }
                 return Ok(refuse(&field.names[0], reason));
             };
+            let reason = format!("{reason}; {MISSING_FIELD}");
             let presence = match self.reader.presence(part, at) {
                 Presence::Unknown if is_option => Presence::Optional,
                 presence => presence,
@@ -164,7 +177,7 @@ impl Planner<'_> {
         // Only the last field of the reader can have grown without shifting another one.
         let is_last = |at| at + 1 == to.len() && pairs[at] == Some(at);
         Ok(Op::Fields(Box::new(Fields {
-            links: self.links(from, to, pairs, |at| if is_last(at) { tail } else { Tail::Closed }),
+            links: self.links(part, from, to, pairs, |at| if is_last(at) { tail } else { Tail::Closed }),
             len: to.len(),
             access: if named.is_some() { Access::Names } else { Access::Sequence },
             missing,

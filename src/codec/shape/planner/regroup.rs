@@ -149,9 +149,12 @@ impl Planner<'_> {
                 Some(Op::Fields(fields)) => &mut fields.links.all,
                 _ => &mut links.all,
             };
-            siblings.push(Link { name: label(name), part: sent, to: Some((siblings.len(), op)) });
+            siblings.push(Link { name: label(name), part: sent, to: Some((siblings.len(), op)), dropped_by: None });
         }
-        links.all.extend(leaves.map(|(_, leaf)| Link { name: label(leaf.name()), part: leaf.part, to: None }));
+        links.all.extend(leaves.map(|(at, leaf)| {
+            let name = if leaf.names.is_empty() { at.to_string() } else { label(leaf.name()) };
+            Link { name, part: leaf.part, to: None, dropped_by: Some(to) }
+        }));
         Ok(Op::Fields(Box::new(Fields { links, is_end: tail == Tail::OfBody, ..group(1, Access::Bare) })))
     }
 }

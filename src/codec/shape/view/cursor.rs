@@ -3,6 +3,7 @@
 use crate::codec::budget::max_memory;
 use crate::codec::compact::{Input, malformed};
 use crate::codec::path::MOVED_HOLE;
+use crate::codec::shape::plan::Link;
 use crate::codec::shape::{MAX_DEPTH, Part, PartId, Shape};
 use crate::codec::stop::Stop;
 use crate::codec::token::Scalar;
@@ -19,12 +20,14 @@ pub(super) struct Cursor<'a> {
     shape: &'a Shape,
     body_len: usize,
     parts_left: usize,
+    /// The first skipped member that the reader does not declare as removed.
+    pub(super) dropped: Option<(PartId, &'a str)>,
 }
 
 impl<'a> Cursor<'a> {
     pub(super) fn new(shape: &'a Shape, body: &'a [u8]) -> Self {
         let parts_left = body.len().saturating_mul(PARTS_PER_BYTE).saturating_add(MIN_PARTS);
-        Self { input: Input(body), shape, body_len: body.len(), parts_left }
+        Self { input: Input(body), shape, body_len: body.len(), parts_left, dropped: None }
     }
 
     #[inline]
@@ -40,6 +43,12 @@ impl<'a> Cursor<'a> {
         let start = self.input.0;
         self.skip_within(part, MAX_DEPTH)?;
         Ok(&start[..start.len() - self.input.0.len()])
+    }
+
+    /// Moves over a field or the content of a variant.
+    pub(super) fn skip_member(&mut self, link: &'a Link) -> Result<(), Stop> {
+        self.dropped = self.dropped.or_else(|| link.dropped());
+        self.skip(link.part).map(drop)
     }
 
     fn skip_within(&mut self, part: PartId, levels: usize) -> Result<(), Stop> {

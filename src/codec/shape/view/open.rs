@@ -99,7 +99,7 @@ impl<'a> Open<'a> {
             for link in links {
                 link.to.inspect(|(at, _)| slots[*at] = Some((link, cursor.input)));
                 self.step = Step::Member(&link.name);
-                cursor.skip(link.part)?;
+                cursor.skip_member(link)?;
             }
             slots.reverse();
             Parts::Reordered { slots, end: cursor.input }
@@ -184,14 +184,14 @@ impl<'a> Open<'a> {
 fn skip_unknown<'a>(
     links: &mut &'a [Link],
     step: &mut Step<'a>,
-    cursor: &mut Cursor<'_>,
+    cursor: &mut Cursor<'a>,
 ) -> Result<Option<(usize, OpId)>, Stop> {
     while let [link, rest @ ..] = *links {
         *step = Step::Member(&link.name);
         if link.to.is_some() {
             return Ok(link.to);
         }
-        cursor.skip(link.part)?;
+        cursor.skip_member(link)?;
         *links = rest;
     }
     *step = Step::Member("");

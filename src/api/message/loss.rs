@@ -1,0 +1,43 @@
+//! Finds out whether a value that is decoded and encoded again loses a part.
+
+use std::fmt;
+
+use super::envelope::Envelope;
+use super::reading::Reading;
+use super::types::{Message, type_info};
+use crate::codec::shape::{Audit, Dropped, Shape};
+use crate::codec::{self, Cold, Format};
+
+/// A field or variant of an envelope that its reader neither knows nor declares as removed.
+#[derive(Debug)]
+pub struct Loss {
+    dropped: Dropped,
+    /// Whether version 0.1 has written the envelope. A type could not declare removals then.
+    pub is_of_0_1: bool,
+}
+
+impl fmt::Display for Loss {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Dropped { path, declaration } = &self.dropped;
+        write!(f, "this build does not know `{path}`; update it, or declare `#[message(removed = {declaration:?})]`")
+    }
+}
+
+/// Returns a part of an envelope that is missing in `decoded`, which is its unchanged value.
+pub fn find_loss<M: Message>(envelope: &Envelope, decoded: &M) -> Option<Loss> {
+    let own = type_info::<M>();
+    let Reading { plan, format, version } = Reading::of(envelope.schema(), own).ok()?;
+    if plan.is_none() && format == Format::Compact {
+        return None;
+    }
+    let audit = Audit {
+        own: own.shape.as_ref()?,
+        plan,
+        is_converted: version < own.schema.version,
+        written: &|| codec::like_json(decoded),
+        rewrite: &|cold: &mut Cold<'_, '_>| Ok(codec::like_json(&M::from_cold(cold, version)?)?),
+    };
+    let dropped = audit.run(format, envelope.body())?;
+    let writer = envelope.schema().shape.as_ref().and_then(|shape| Shape::decode(shape.bytes()).ok());
+    Some(Loss { dropped, is_of_0_1: !writer.is_some_and(|shape| shape.is_complete()) })
+}

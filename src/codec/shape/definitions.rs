@@ -1,0 +1,106 @@
+//! The message types of the program that have a later version or removed fields.
+//!
+//! Tracing finds them through this list, wherever they are nested. Within `flatten`, `tag` and `untagged`, serde reads from a
+//! buffer of its own, and no reader learns the type of a value. There only the fields can tell two versions apart.
+
+use std::any::TypeId;
+use std::collections::{HashMap, HashSet};
+use std::sync::{LazyLock, OnceLock};
+
+use super::notes::{Note, Presence};
+use super::plan::{Op, OpId};
+use super::{Describe, Layout, MessageLayout, OwnShape, Pairing, Part, Plan, Shape, Upgrades, Versions, is_tracing};
+
+/// Entry of the list, which the derive adds.
+#[doc(hidden)]
+#[derive(Debug)]
+pub struct Definition(pub Describe);
+
+inventory::collect!(Definition);
+
+static DEFINITIONS: LazyLock<HashMap<TypeId, MessageLayout>> = LazyLock::new(|| {
+    let layouts = inventory::iter::<Definition>().map(|Definition(layout)| layout());
+    layouts.filter_map(|layout| if let Layout::Message(it) = layout { Some((it.id, *it)) } else { None }).collect()
+});
+
+pub(super) fn definition_of(id: TypeId) -> Option<&'static MessageLayout> {
+    DEFINITIONS.get(&id)
+}
+
+/// # Errors
+/// Names the types with a version that a reader could mistake for an earlier one.
+#[inline]
+pub(crate) fn check_definitions() -> Result<(), &'static str> {
+    static FAULTS: OnceLock<String> = OnceLock::new();
+    let faults = match FAULTS.get() {
+        Some(faults) => faults,
+        None if is_tracing() => return Ok(()),
+        // The check runs decoders of the user, so it holds no lock.
+        None => {
+            let faults = faults(&Vec::from_iter(DEFINITIONS.values()));
+            FAULTS.get_or_init(|| faults)
+        }
+    };
+    if faults.is_empty() { Ok(()) } else { Err(faults) }
+}
+
+#[cold]
+fn faults(definitions: &[&MessageLayout]) -> String {
+    // A type that a later version has replaced only serves to read values whose version is known.
+    let replaced: HashSet<_> = definitions.iter().flat_map(|it| it.previous()).map(|previous| previous.id).collect();
+    let current = definitions.iter().filter(|it| !replaced.contains(&it.id) && !it.has_same_fields);
+    let mut faults: Vec<_> = current.filter_map(|message| fault(message)).collect();
+    faults.sort();
+    faults.join("\n")
+}
+
+fn fault(message: &MessageLayout) -> Option<String> {
+    let mut earlier = message.previous().into_iter().filter(|previous| previous.version < message.readable_since);
+    let similar = earlier.find(|previous| {
+        let [new, old] = [message, previous].map(without_versions);
+        may_read(&new, &old) || may_read(&old, &new)
+    })?;
+    Some(format!(
+        "version {} of `{}` could be read as version {} or the reverse, without the conversion; give a field whose meaning has \
+         changed a new name, or add `readable_since = {2}` if this version only adds fields at the end; if values of both versions \
+         are already stored, see `same_fields` in the documentation of `Message`",
+        message.version, message.tag, similar.version
+    ))
+}
+
+/// Returns the shape of a type as serde sees it.
+fn without_versions(message: &MessageLayout) -> Shape {
+    let (_, declared) = OwnShape::new(Layout::Message(Box::new(message.clone())), None);
+    let mut shape = declared.with_notes(|note| *note < Note::Complete);
+    for part in &mut shape.parts {
+        if let Part::Message { versions, .. } = part {
+            *versions = Versions::only(1, false);
+        }
+    }
+    shape
+}
+
+/// Returns false only if the reader refuses each value of the writer.
+fn may_read(reader: &Shape, writer: &Shape) -> bool {
+    let Ok(plan) = Plan::new(writer.clone(), reader, &Upgrades::new(), Pairing::Types) else { return true };
+    let mut refuses = vec![false; plan.ops.len()];
+    while let Some(id) = (0..plan.ops.len()).rev().find(|id| !refuses[*id] && refuses_all(&plan.ops[*id], &refuses)) {
+        refuses[id] = true;
+    }
+    !refuses[0]
+}
+
+/// `refuses` has the operations that are already known to refuse all values.
+fn refuses_all(op: &Op, refuses: &[bool]) -> bool {
+    let is_refused = |to: Option<(usize, OpId)>| to.map(|(_, op)| refuses[op]);
+    match op {
+        Op::Differ { .. } | Op::Refuse { .. } => true,
+        Op::Some(content) | Op::Named(_, content) | Op::Unwrap { content, .. } => refuses[*content],
+        Op::Fields(fields) => {
+            fields.missing.iter().any(|field| field.presence == Presence::Required)
+                || op.links().iter().any(|link| is_refused(link.to).unwrap_or(fields.is_closed))
+        }
+        Op::Enum { other, .. } => op.links().iter().all(|link| is_refused(link.to).unwrap_or_else(|| other.is_none())),
+        _ => false,
+    }
+}
