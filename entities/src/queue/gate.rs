@@ -41,8 +41,8 @@ impl<T: Message> Queue<T> {
     /// worker or manage a queue. The ids of its messages are separate from those of all other senders, so it cannot
     /// suppress their messages.
     ///
-    /// The gate decodes each message, and encodes it again with its own type, which drops unknown fields. So **update
-    /// the gates first** when you add a field to the message.
+    /// The gate decodes each message, and encodes it again with its own type. It refuses a field that it neither knows nor
+    /// declares as [removed](Message#removed-fields), so update the gates first when you add a field to the message.
     ///
     /// # Rejected messages
     /// The gate rejects a message, and counts the cause in its statistics, in these cases:

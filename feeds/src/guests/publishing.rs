@@ -42,8 +42,8 @@ impl<T: Message> Feed<T> {
     /// The gate cannot check a gap that a guest reports, so a malicious guest can cause false gaps for the subscribers of
     /// its keys.
     ///
-    /// The gate decodes each value, and encodes it again with its own type, which drops unknown fields. So **upgrade
-    /// the gates first** when you add a field to the value.
+    /// The gate decodes each value, and encodes it again with its own type. It refuses a field that it neither knows nor
+    /// declares as [removed](Message#removed-fields), so update the gates first when you add a field to the value.
     ///
     /// # Latest values
     ///
