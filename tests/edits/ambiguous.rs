@@ -39,6 +39,7 @@ versions! {
 
     "fine.renamed": struct Old { id: u8, amount: u64 } struct New { id: u8, cents: u64 }
     "fine.retyped": struct Old { id: u64 } struct New { id: String }
+    "fine.text": enum Old { A(u32) } struct New(String);
     "fine.variants": enum Old { Euros(u64) } enum New { Cents(u64) }
     "fine.appended" (readable_since = 1): struct Old { id: u8 } struct New { id: u8, note: String }
     "fine.stored" (same_fields = true): struct Old { amount: u64 } struct New { amount: u64 }

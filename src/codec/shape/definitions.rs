@@ -71,7 +71,7 @@ fn fault(message: &MessageLayout) -> Option<String> {
 /// Returns the shape of a type as serde sees it.
 fn without_versions(message: &MessageLayout) -> Shape {
     let (_, declared) = OwnShape::new(Layout::Message(Box::new(message.clone())), None);
-    let mut shape = declared.with_notes(|note| *note < Note::Complete);
+    let mut shape = declared.with_notes(|note| !matches!(note, Note::Tracked | Note::Unseen(_)));
     for part in &mut shape.parts {
         if let Part::Message { versions, .. } = part {
             *versions = Versions::only(1, false);

@@ -326,15 +326,26 @@ impl<'a> Planner<'a> {
         self.work(written.members().len())?;
         let from_map = self.writer.is_map(from);
         let to_map = self.reader.is_map(to);
+        self.work(read.members().len())?;
+        // Only a variant without content is a text. A shape of version 0.1 does not show whether it is a compact form.
+        let has_text = |shape: &Shape, id: PartId| {
+            let has_unit =
+                shape.parts[id].members().iter().any(|it| shape.parts[it.part] == Part::Scalar(Scalar::Unit));
+            has_unit || shape.compact_form(id).is_some() || !shape.is_complete()
+        };
         Ok(match (written, read) {
             (Part::Scalar(sent), Part::Scalar(F32 | F64)) => {
                 matches!(sent, F32 | F64) || sent.range().is_some() && *sent != Bool
             }
-            (Part::Scalar(Char | String), Part::Scalar(Char | String) | Part::Enum { .. }) => true,
+            (Part::Scalar(Char | String), Part::Scalar(Char | String)) => true,
+            (Part::Scalar(Char | String), Part::Enum { .. }) => has_text(self.reader, to),
+            (_, Part::Scalar(String)) if self.writer.compact_form(from).is_some() => true,
             // They may be the compact form of a text.
             (Part::Scalar(String), Part::Scalar(Bytes) | Part::Tuple(_)) => self.is_strict,
             // A shape does not show which name of a variant is written.
-            (Part::Enum { variants, .. }, Part::Scalar(Char | String)) => variants.iter().all(|it| it.names.len() == 1),
+            (Part::Enum { variants, .. }, Part::Scalar(Char | String)) => {
+                has_text(self.writer, from) && variants.iter().all(|it| it.names.len() == 1)
+            }
             // A struct without required fields reads any variant as empty, so only a strict writer gets this rule.
             (Part::Enum { .. }, Part::Struct(_)) => self.is_strict,
             (Part::Struct(fields), Part::Enum { .. }) => fields.len() == 1,

@@ -115,7 +115,7 @@ async fn drop_of_a_converted_reply_to_is_reported() {
     struct Old(ReplyTo<u8>);
 
     #[derive(Serialize, Deserialize, Message)]
-    #[message(tag = "ask", version = 2, previous = Old)]
+    #[message(tag = "ask", version = 2, previous = Old, same_fields = true)]
     struct New(u8, ReplyTo<u8>);
 
     impl From<Old> for New {
