@@ -8,7 +8,7 @@ pub(super) const MOVED_HOLE: &str = "the shapes differ elsewhere, and a part wit
 
 /// Remedy for a required field that a body lacks.
 pub(super) const MISSING_FIELD: &str =
-    "if it was renamed, add `#[serde(alias)]`, and if it is new, `#[serde(default)]`";
+    "if it is new, add `#[serde(default)]`, and if it was renamed, add `#[serde(alias)]`";
 
 /// Maximum number of characters of a name in an error.
 const MAX_LABEL: usize = 48;

@@ -216,7 +216,8 @@ async fn from_a_guest<W: Message + Clone + Sync, R: Message + Sync>(
     out: &mut Outcomes,
 ) {
     let cookie = Cookie::generate();
-    let credential = GuestCredential::builder("guest@site", secs(86_400)).call("*").issue(&cookie).unwrap();
+    let credential = GuestCredential::builder("guest@site", secs(86_400)).call("take");
+    let credential = credential.call("feed.uplink.publish").call("queue.uplink.send").issue(&cookie).unwrap();
     let gate = b.gate("gate@10.0.0.2:4371", cookie).start().await.unwrap();
     gate.set_revocations(Revocations::default());
     gate.node().handle_inline(Method::new("take"), |value: R| serde_json::to_string(&value).unwrap()).unwrap();

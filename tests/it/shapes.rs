@@ -20,7 +20,7 @@ use distribute::{Message, Node};
 use kit::{World, retype};
 
 const MISSING: &str =
-    "found no such field; if it was renamed, add `#[serde(alias)]`, and if it is new, `#[serde(default)]`";
+    "found no such field; if it is new, add `#[serde(default)]`, and if it was renamed, add `#[serde(alias)]`";
 
 /// Adds the derives of serde and of tests to each type, and `Message` to those with the attribute `message`.
 macro_rules! types {

@@ -107,7 +107,7 @@ async fn unreadable_argument_names_the_method_and_the_field() {
     let (_node, halls) = host::<Hall>(MemoryStore::new(), 1).await;
     let error = halls.get("a").enter(Login { password: "secret".to_owned() }).await.unwrap_err();
     let CallError::NotSent(SendError::Codec(error)) = error else { panic!("{error}") };
-    let expected = "`test.hall.enter` cannot read what it writes: enter.login.password: it is missing; if it may be, \
-                    add `#[serde(default)]`; the value must round-trip through serde_json";
+    let expected = "`test.hall.enter` cannot read what it writes: enter.login.password: it is missing; if it is new, \
+                    add `#[serde(default)]`, and if it was renamed, add `#[serde(alias)]`; the value must round-trip through serde_json";
     assert_eq!(error.to_string(), expected);
 }

@@ -29,7 +29,7 @@ pub(in crate::codec) enum Want {
 
 impl Want {
     /// Returns the word for this kind in errors.
-    pub(super) fn kind(self) -> &'static str {
+    pub(in crate::codec) fn kind(self) -> &'static str {
         match self {
             Self::Any | Self::Newtype => "a value",
             Self::Identifier => "a name",

@@ -379,7 +379,7 @@ impl Builder {
     }
 
     fn requested(&mut self, trace: Trace, mut path: Vec<Step>, request: Request, depends_on_format: bool) -> PartId {
-        let form = depends_on_format.then(|| compact_form(&request)).flatten();
+        let form = (depends_on_format && request.want != Want::Scalar(Scalar::String)).then(|| compact_form(&request));
         let key = match request.want {
             Want::Newtype => {
                 path.push(Step::Nth(0));
@@ -489,15 +489,16 @@ impl Builder {
     }
 }
 
-/// Returns the form of a type that has made this request because the format is not human-readable. A string is its own text.
-fn compact_form(request: &Request) -> Option<CompactForm> {
-    Some(match request.value.map(|value| value().id) {
-        _ if request.want == Want::Scalar(Scalar::String) => return None,
+/// Returns the form of a type that has made this request because the format is not human-readable.
+fn compact_form(request: &Request) -> CompactForm {
+    // The wrappers in `uuid::fmt` have other texts.
+    let is_uuid = |name: &str| name.starts_with("uuid::") && !name.contains("::fmt::");
+    match request.value.map(|value| value().id) {
         Some(id) if id == TypeId::of::<IpAddr>() => CompactForm::IpAddr,
         Some(id) if id == TypeId::of::<SocketAddr>() => CompactForm::SocketAddr,
-        None if request.visitor.is_some_and(|visitor| visitor().name.contains("for uuid::Uuid>")) => CompactForm::Uuid,
+        None if request.visitor.is_some_and(|visitor| is_uuid(visitor().name)) => CompactForm::Uuid,
         _ => CompactForm::Other,
-    })
+    }
 }
 
 fn member(name: &str, part: PartId) -> Member {

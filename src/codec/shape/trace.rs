@@ -96,7 +96,7 @@ pub(super) enum Step {
 #[derive(Debug, Default)]
 pub(super) struct Probe {
     pub(super) request: Option<Request>,
-    /// Whether the decoder has asked if the format is human-readable, before it has made that request.
+    /// Whether the decoder would request another kind of value from a human-readable format.
     pub(super) depends_on_format: bool,
     /// Whether the decoder has asked for the last step.
     pub(super) has_arrived: bool,
@@ -127,6 +127,16 @@ impl Trace {
 
     /// Follows a path. If the type rejects a sample on the way, the next one is tried.
     pub(super) fn probe(self, path: &[Step], samples: Samples, offer: Option<Offer<'_>>) -> Probe {
+        let mut probe = self.probe_as(false, path, samples, offer);
+        if probe.depends_on_format {
+            let kind = |probe: &Probe| probe.request.map(|request| request.want.kind());
+            probe.depends_on_format = kind(&self.probe_as(true, path, samples, offer)) != kind(&probe);
+        }
+        probe
+    }
+
+    /// `is_readable` applies only at the end of the path.
+    fn probe_as(self, is_readable: bool, path: &[Step], samples: Samples, offer: Option<Offer<'_>>) -> Probe {
         let mut choices = Vec::new();
         let mut attempts = 0;
         loop {
@@ -139,6 +149,7 @@ impl Trace {
                 next: Next::Path(path),
                 expected: None,
                 was_asked: Cell::new(false),
+                is_readable,
                 open: Vec::new(),
                 is_selecting: false,
                 is_over: false,
@@ -201,6 +212,7 @@ struct Tracer<'a> {
     expected: Option<TypeOf>,
     /// Whether the decoder of the next value has asked if the format is human-readable.
     was_asked: Cell<bool>,
+    is_readable: bool,
     open: Vec<Open<'a>>,
     is_selecting: bool,
     /// Whether other samples would not help.
@@ -371,7 +383,7 @@ impl<'de> Source<'de> for Tracer<'_> {
 
     fn is_human_readable(&self) -> bool {
         self.was_asked.set(true);
-        false
+        self.is_readable && matches!(self.next, Next::Path([]))
     }
 
     fn value(&mut self, request: &Request) -> Result<Token<'de>, Stop> {

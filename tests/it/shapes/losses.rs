@@ -19,7 +19,7 @@ fn lost<R: Message>(value: impl Message) -> Option<String> {
 #[test]
 fn field_is_lost_unless_its_own_place_is_declared() {
     types! {
-        struct Full { city: String, zip: u32 }
+        struct Full { city: String, #[serde(default)] zip: u32 }
         struct Short { city: String }
         #[message(tag = "address", removed = "zip")]
         struct Declaring { city: String }

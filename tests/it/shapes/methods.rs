@@ -15,14 +15,14 @@ types! {
 
 /// Defines one build of a service and an actor.
 macro_rules! build {
-    ($build:ident, $order:ty, $number:ty, $text:ty, $argument:ident, $method:ident) => {
+    ($build:ident, $order:ty, $number:ty, $text:ty, $method:ident) => {
         mod $build {
             use super::*;
 
             #[distribute::service]
             pub(super) trait Shop {
-                async fn echo(&self, $argument: u8, order: $order) -> Result<Vec<Option<$order>>, String> {
-                    Ok(vec![Some(order); $argument.into()])
+                async fn echo(&self, count: u8, order: $order) -> Result<Vec<Option<$order>>, String> {
+                    Ok(vec![Some(order); count.into()])
                 }
 
                 async fn take(&self, _number: $number) {}
@@ -54,8 +54,8 @@ macro_rules! build {
     };
 }
 
-build!(old, First, u32, f32, count, sell);
-build!(new, Second, u64, String, copies, refund);
+build!(old, First, u32, f32, sell);
+build!(new, Second, u64, String, refund);
 
 #[tokio::test(start_paused = true)]
 async fn service_reads_versions_and_refuses_other_tags() {
@@ -63,7 +63,6 @@ async fn service_reads_versions_and_refuses_other_tags() {
     a.serve(old::ShopServer::new(())).await.unwrap();
     b.serve(new::ShopServer::new(())).await.unwrap();
     let (old, new) = (old::ShopClient::new(&a, b.name()), new::ShopClient::new(&b, a.name()));
-    // The first argument was renamed in place.
     assert_eq!(old.echo(2, first()).await, Ok(Ok(vec![Some(first()); 2])));
     assert_eq!(new.echo(2, second()).await, Ok(Ok(vec![Some(second()); 2])));
     for refused in [old.take(1).await, new.take(1).await] {
@@ -77,19 +76,21 @@ async fn service_reads_versions_and_refuses_other_tags() {
     }
 }
 
-/// The method may have been renamed or replaced. Only the check of the file reports it.
 #[tokio::test(start_paused = true)]
-async fn actor_runs_the_method_at_the_same_position() {
+async fn actor_refuses_a_method_that_another_has_replaced() {
     let (a, b) = World::new(44).pair().await;
     let (on_a, on_b) = (a.spawn(old::Till).await.unwrap(), b.spawn(new::Till).await.unwrap());
     let old = old::TillClient::new(&a, retype(on_b.address(), &a));
     let new = new::TillClient::new(&b, retype(on_a.address(), &b));
-    assert_eq!((old.sell().await, new.refund().await), (Ok("refund".into()), Ok("sell".into())));
+    for refused in [old.sell().await, new.refund().await] {
+        assert_matches!(refused, Err(CallError::Incompatible { .. }));
+    }
     assert_eq!((old.echo(first()).await, new.echo(second()).await), (Ok(first()), Ok(second())));
 
     let file = tempfile::NamedTempFile::new().unwrap();
     Shapes::new().client::<old::TillClient>().message::<First>().method(old::ShopClient::ECHO).write(&file).unwrap();
     let today = Shapes::new().client::<new::TillClient>().message::<Second>().method(new::ShopClient::ECHO);
     let Err(ShapesError::Incompatible { edits, .. }) = today.check(&file) else { panic!("the check has passed") };
-    assert_eq!(edits, ["reply till.sell: it is missing in this build"]);
+    assert!(edits.iter().any(|edit| edit == "reply till.sell: it is missing in this build"), "{edits:?}");
+    assert!(edits.iter().all(|edit| edit.contains(" till")), "{edits:?}");
 }

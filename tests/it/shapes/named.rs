@@ -1,5 +1,6 @@
 //! Values that bincode cannot carry, in each kind of traffic.
 
+use distribute::__companion::bare_envelope;
 use distribute::error::CodecError;
 use distribute::message::Envelope;
 use distribute::rpc::{RequestStream, StreamSender};
@@ -10,14 +11,14 @@ use serde_json::value::RawValue;
 use serde_json::{Value, json};
 
 use super::versions::{First, Second, first, second};
-use super::{refused, sent, types};
+use super::{guessed, refused, sent, types};
 
 types! {
     #[message(tag = "event")]
     struct Event { id: u32, data: Option<Value> }
 
     #[message(tag = "event")]
-    struct Renamed { key: u32, data: Option<Value> }
+    struct Renamed { #[serde(alias = "id")] key: u32, data: Option<Value> }
 }
 
 /// Alternates between both formats. Some values need a stream of their own.
@@ -186,7 +187,7 @@ async fn refusal_names_the_field() {
     }
     let event = || events().next().unwrap();
     assert_eq!(sent(event()).await, refused::<Retyped>("Retyped.id: expected string, found integer"));
-    assert!(sent::<_, Grouped>(event()).await.unwrap_err().contains("use `#[serde(flatten)]`"));
+    assert!(guessed::<_, Grouped>(event()).unwrap_err().contains("use `#[serde(flatten)]`"));
 }
 
 /// Users store these bytes.
@@ -198,7 +199,7 @@ fn only_an_envelope_that_needs_names_has_them() {
     {
         let event = Event { id: 7, data };
         let bytes = Bytes::from([header, body].concat());
-        assert_eq!(Envelope::new(&event).unwrap().to_bytes(), bytes);
+        assert_eq!(bare_envelope(&event).unwrap().to_bytes(), bytes);
         assert_eq!(Envelope::from_bytes(bytes).unwrap().decode(), Ok(event));
     }
 }
