@@ -148,7 +148,7 @@ macro_rules! accounts {
                 }
 
                 pub(crate) fn announce(&self, context: &EntityContext) {
-                    context.send(Queue::new("visits"), "key", &self.visits).unwrap();
+                    context.send(Queue::new("visits"), "key", &self.visits);
                 }
             }
         }
