@@ -278,13 +278,13 @@ mod tests {
         for body in bodies {
             node.shared().publications.deliver(node.id(), "price", body.into());
         }
-        assert_eq!(prices.next().await, Some(Publication { from: node.id(), value: Price(8), missed: 0 }));
+        assert_eq!(prices.next().await, Some(Publication { from: node.id(), value: Price(8), missed: 4 }));
         assert_eq!(node.stats().events.undecodable_publications, 4);
         node.shutdown().await;
         assert_eq!(prices.next().await, None);
     }
 
-    /// Publications missed before an undecodable one are reported with the next one.
+    /// An undecodable publication counts too, and so do those before it.
     #[tokio::test(start_paused = true)]
     async fn next_publication_reports_missed_ones() {
         let node = node().await;
@@ -298,7 +298,7 @@ mod tests {
         }
         let received = [prices.next().await.unwrap(), prices.next().await.unwrap()]
             .map(|publication| (publication.value.0, publication.missed));
-        assert_eq!(received, [(1, 1), (2, 0)]);
+        assert_eq!(received, [(1, 2), (2, 0)]);
     }
 
     /// The size limit includes the bytes around the body.

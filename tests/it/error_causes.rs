@@ -19,6 +19,7 @@ macro_rules! order {
         impl Message for $name {
             const TAG: &'static str = "order";
             const VERSION: u32 = 1;
+            const HAS_SHAPE: bool = false;
         }
     };
 }

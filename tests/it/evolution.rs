@@ -1,4 +1,4 @@
-//! Nodes of different binaries, with different versions of message types and with malicious input.
+//! Nodes of different binaries, with different versions of message types that have no shapes, and with malicious input.
 
 use distribute::error::{CallError, CodecError};
 use distribute::message::Envelope;
@@ -14,6 +14,7 @@ struct OrderV1 {
 impl Message for OrderV1 {
     const TAG: &'static str = "shop.order";
     const VERSION: u32 = 1;
+    const HAS_SHAPE: bool = false;
 }
 
 /// Adds a note at the end.
@@ -26,6 +27,7 @@ struct OrderV2 {
 impl Message for OrderV2 {
     const TAG: &'static str = "shop.order";
     const VERSION: u32 = 2;
+    const HAS_SHAPE: bool = false;
     const READABLE_SINCE: u32 = 1;
 
     fn migrate(body: &Bytes, version: u32) -> Result<Self, CodecError> {
@@ -44,6 +46,7 @@ struct OrderV3 {
 impl Message for OrderV3 {
     const TAG: &'static str = "shop.order";
     const VERSION: u32 = 3;
+    const HAS_SHAPE: bool = false;
 }
 
 #[tokio::test(start_paused = true)]
@@ -113,6 +116,7 @@ async fn request_with_excessive_nesting_or_size_is_undecodable() {
     impl Message for Chain {
         const TAG: &'static str = "chain";
         const VERSION: u32 = 1;
+        const HAS_SHAPE: bool = false;
     }
 
     /// Has the bytes of a longer chain, as an older node may send them.

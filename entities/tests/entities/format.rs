@@ -1,5 +1,6 @@
 //! Format 1 of the stores. The files in `format-1` never change: all later versions must open them.
 
+use distribute::__companion::unmarked_envelope;
 use distribute::error::CodecError;
 use distribute::message::Envelope;
 use distribute::{Bytes, Cookie, Message, Node};
@@ -81,6 +82,10 @@ async fn hosts_write_the_bytes_of_format_1() {
     let (host, shard) = (&rows[0], &rows[1 + usize::from(Key::from("lobby").shard())]);
     assert_eq!(format!("host/{}", hex(&shard.value[..8])), host.name);
     let state = store.load("format.room", &["lobby".into()]).await.unwrap().remove(0).unwrap();
+    // Its shape now has marks.
+    let state = Envelope::from_bytes(state).unwrap();
+    assert_eq!(Ok(&state), Envelope::new(&lobby()).as_ref());
+    let state = unmarked_envelope(&lobby()).unwrap().with_body(state.body().clone()).to_bytes();
     let written =
         [hex(&host.value), shard.name.clone(), format!("0123456789abcdef{}", hex(&shard.value[8..])), hex(&state)];
     for file in [include_str!("format-1/sqlite.sql"), include_str!("format-1/postgres.sql")] {

@@ -59,7 +59,7 @@ struct LargerGuest {
 }
 
 #[derive(Default, Serialize, Deserialize, Message)]
-#[message(tag = "test.hall")]
+#[message(tag = "test.hall", removed = "reset_token")]
 struct Edited {
     price: Cents,
     details: Option<Value>,

@@ -4,10 +4,10 @@ use std::assert_matches;
 
 use distribute::error::{CallError, ShapesError};
 use distribute::membership::HealthIssue;
-use distribute::message::{Envelope, Shapes};
+use distribute::message::Shapes;
 use distribute::{Effect, Node};
 use distribute_entities::store::{Store, Write};
-use distribute_entities::{Entities, Entity, Hosting};
+use distribute_entities::{Entities, Entity, Hosting, Key};
 use kit::{ip, secs, until};
 
 use crate::cluster::{Cluster, eager};
@@ -164,11 +164,16 @@ accounts! {
 #[tokio::test(start_paused = true)]
 async fn host_reads_a_state_with_an_unknown_field_and_does_not_save_it() {
     let cluster = Cluster::new().await;
-    let state = with_credit::Account { visits: 1, credit: 500 };
-    let of_0_1 = distribute::__companion::unmarked_envelope(&state);
-    let writes = [("a", Envelope::new(&state)), ("b", Envelope::new(&state)), ("of 0.1", of_0_1)]
-        .map(|(key, state)| Write { key: key.into(), epoch: 0, sequence: 0, state: Some(state.unwrap().to_bytes()) });
-    assert_eq!(Store::save(&cluster.store, "test.account", &writes).await, Ok(vec![true; 3]));
+    let new = host::<with_credit::Account>(&cluster, 4, eager).await;
+    for key in ["a", "b"] {
+        assert_eq!(Entities::<with_credit::Account>::new(&new).get(key).visit().await, Ok(1));
+    }
+    let key = Key::from("of 0.1");
+    let epoch = cluster.store.rows("test.account", &format!("shard/{:04}", key.shard())).await.unwrap()[0].version;
+    let state = distribute::__companion::unmarked_envelope(&with_credit::Account { visits: 1, credit: 500 }).unwrap();
+    let write = Write { key, epoch, sequence: 0, state: Some(state.to_bytes()) };
+    assert_eq!(cluster.store.save("test.account", &[write]).await, Ok(vec![true]));
+    new.shutdown().await;
     let account = |key| Entities::<without_credit::Account>::new(&cluster.seed).get(key);
     let stored = async || Store::load(&cluster.store, "test.account", &["a".into()]).await.unwrap();
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use distribute::sim::Network;
 use distribute::{Cookie, Node};
 use distribute_entities::store::Store;
-use distribute_entities::{Entities, LocalOutbox, MemoryStore, Queue, Queues};
+use distribute_entities::{Entities, MemoryStore, Queue, Queues};
 use kit::ip;
 use tracing::Level;
 
@@ -14,7 +14,6 @@ use crate::cluster::Cluster;
 use crate::log::Log;
 use crate::plain::Plain;
 
-const NOT_STRICT: &str = "node stores values without strict names";
 const UNCHECKED: &str = "store saves without a check for conflicts";
 const NUMBERS: Queue<u64> = Queue::new("numbers");
 
@@ -23,30 +22,6 @@ async fn save_twice(node: &Node, store: impl Store) {
     logs.host(store).await.unwrap();
     logs.get("a").append(1).await.unwrap();
     logs.get("a").append(2).await.unwrap();
-}
-
-#[tokio::test(start_paused = true)]
-async fn each_writer_without_strict_names_warns_once() {
-    let (log, _guard) = kit::log::Log::capture(Level::WARN);
-    let cluster = Cluster::new().await;
-    let host = cluster.node(1).await;
-    save_twice(&host, MemoryStore::new()).await;
-
-    // The seed encodes no stored value.
-    cluster.logs.get("a").append(3).await.unwrap();
-    Queues::new(&cluster.seed).host(MemoryStore::new()).await.unwrap();
-
-    let sender = cluster.node(2).await;
-    for node in [&sender, &sender, &host] {
-        Queues::new(node).send(NUMBERS, "k", &1).await.unwrap();
-    }
-    let device = cluster.node(3).await;
-    let outbox = LocalOutbox::open(&device, MemoryStore::new()).await.unwrap();
-    outbox.send(NUMBERS, "k", &1).await.unwrap();
-
-    let warnings = log.with_message(NOT_STRICT);
-    let warned: Vec<_> = warnings.iter().map(|warning| warning.field("node")).collect();
-    assert_eq!(warned, [&host, &sender, &device].map(|node| node.name().as_str()));
 }
 
 #[tokio::test(start_paused = true)]

@@ -61,8 +61,10 @@ impl From<String> for Panicky {
     }
 }
 
+/// Returns a shape without the marks of this version, so that readers also guess.
 fn traced<T: DeserializeOwned>() -> Shape {
-    OwnShape::new(Layout::Traced(Trace::of::<T>()), None).0.shape
+    let (own, _) = OwnShape::new(Layout::Traced(Trace::of::<T>()), None);
+    own.shape.with_notes(|note| !matches!(note, Note::Strict | Note::Complete))
 }
 
 fn text_of(shape: &Shape) -> String {
@@ -112,7 +114,7 @@ fn tracing_finds_names_aliases_and_instances() {
 #[test]
 fn tracing_invents_values_that_validating_types_accept() {
     type Validating = (uuid::Uuid, chrono::DateTime<chrono::Utc>, NonZeroU32, SocketAddr, crate::NodeId, Panicky, f32);
-    assert!(words::<Validating>().starts_with("tuple bytes string u32 enum V4:"));
+    assert!(words::<Validating>().starts_with("tuple bytes compact=uuid string u32 enum compact=socket V4:"));
     assert!(words::<Validating>().ends_with("string f32") && !words::<Validating>().contains("unknown"));
 }
 
