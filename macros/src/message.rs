@@ -2,6 +2,7 @@
 
 use proc_macro2::{TokenStream, TokenTree};
 use quote::quote;
+use syn::ext::IdentExt;
 use syn::meta::ParseNestedMeta;
 use syn::spanned::Spanned;
 use syn::{Data, DeriveInput, Error, ExprPath, GenericParam, LitBool, LitInt, LitStr, Path, Result};
@@ -209,6 +210,10 @@ pub(crate) fn derive(input: &DeriveInput) -> Result<TokenStream> {
         let read = data.fields.iter().filter(|field| !has_serde_option(&field.attrs, &["skip", "skip_deserializing"]));
         let has_default = |attributes| has_serde_option(attributes, &["default"]);
         options.defaults = read.map(|field| has_default(&field.attrs) || has_default(&input.attrs)).collect();
+        // The type writes these fields, and drops them on purpose when it is read.
+        let unread = data.fields.iter().filter(|field| has_serde_option(&field.attrs, &["skip_deserializing"]));
+        let names = unread.filter_map(|field| field.ident.as_ref());
+        options.removed.extend(names.map(|name| LitStr::new(&name.unraw().to_string(), name.span())));
     }
     let name = &input.ident;
     let krate = options.krate();
@@ -224,7 +229,7 @@ pub(crate) fn derive(input: &DeriveInput) -> Result<TokenStream> {
         Data::Enum(data) => data.variants.iter().flat_map(|variant| &variant.fields).collect(),
         Data::Union(_) => Vec::new(),
     };
-    let sent = fields.iter().filter(|field| !has_serde_option(&field.attrs, &["skip"]));
+    let sent = fields.iter().filter(|field| !has_serde_option(&field.attrs, &["skip", "skip_deserializing"]));
     let nested = layout::nested(&krate, sent.map(|field| (quote!(), &field.ty)));
     let items = if has_parameters {
         generic_items(&options, &generics, name, &nested)?

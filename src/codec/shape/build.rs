@@ -145,7 +145,7 @@ impl OwnShape {
         let declared = builder.shape.clone();
         let needs_names = builder.needs_names;
         let upgrades = builder.upgrades();
-        builder.note_removed();
+        builder.note_removed(&upgrades);
         (Self { shape: builder.shape, upgrades, needs_names, layout: layout.clone(), samples }, declared)
     }
 }
@@ -367,7 +367,8 @@ impl Builder {
         let versions = message.versions(nested.is_checked);
         self.add(Part::Hole);
         self.add_message(id, &message);
-        if definition.is_some() && versions.readable_since > 1 {
+        // Tracing does not see a type with `tag` or `untagged` within an option or a box.
+        if definition.is_some() && request.want != Want::Any && versions.readable_since > 1 {
             self.shape.notes.insert((id, Note::Tracked));
         }
         let content = match message.trace {

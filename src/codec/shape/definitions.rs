@@ -56,15 +56,22 @@ fn faults(definitions: &[&MessageLayout]) -> String {
 
 fn fault(message: &MessageLayout) -> Option<String> {
     let mut earlier = message.previous().into_iter().filter(|previous| previous.version < message.readable_since);
-    let similar = earlier.find(|previous| {
-        let [new, old] = [message, previous].map(without_versions);
-        may_read(&new, &old) || may_read(&old, &new)
+    let (version, is_opaque) = earlier.find_map(|previous| {
+        let [new, old] = [message, &previous].map(without_versions);
+        let is_opaque = |shape: &Shape| shape.parts[0].children().any(|content| shape.parts[content] == Part::Hole);
+        (may_read(&new, &old) || may_read(&old, &new)).then(|| (previous.version, is_opaque(&new) || is_opaque(&old)))
     })?;
+    let remedy = if is_opaque {
+        "the check cannot see into a type with `flatten`, `tag` or `untagged`, so give each changed field a new name yourself, and \
+         then add `same_fields = true`"
+    } else {
+        "give a required field a new name, or add `same_fields = true` if both versions are already stored or cannot differ in that \
+         way"
+    };
     Some(format!(
-        "version {} of `{}` could be read as version {} or the reverse, without the conversion; give a field whose meaning has \
-         changed a new name, or add `readable_since = {2}` if this version only adds fields at the end; if values of both versions \
-         are already stored, see `same_fields` in the documentation of `Message`",
-        message.version, message.tag, similar.version
+        "version {} of `{}` could be read as version {version} or the reverse, without the conversion; if it only adds fields at \
+         the end, add `readable_since = {version}`; otherwise {remedy} (see \"Nested versions\" in the documentation of `Message`)",
+        message.version, message.tag
     ))
 }
 

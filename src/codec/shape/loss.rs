@@ -6,10 +6,10 @@
 
 mod texts;
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::ops::Range;
 
-use self::texts::{Census, Text, Texts};
+use self::texts::{Texts, Vanished};
 use super::body::Body;
 use super::plan::{Op, Plan, leads_to};
 use super::view::View;
@@ -21,7 +21,7 @@ use crate::codec::cold::{Arena, Cold};
 use crate::codec::stop::Stop;
 use crate::error::CodecError;
 
-/// Maximum number of vanished texts of one body that are examined. Each takes up to two runs of the decoder.
+/// Maximum number of vanished texts of one body that are examined. Each takes up to three runs of the decoder.
 const MAX_SUSPECTS: usize = 32;
 
 /// The reader of one body.
@@ -64,40 +64,36 @@ impl Audit<'_> {
     /// Unless the body `is_readable`, each vanished key counts as unknown.
     fn ignored(&self, body: &[u8], is_readable: bool) -> Option<Dropped> {
         let written = (self.written)().ok().filter(|written| written != body)?;
-        let kept = Texts::of(&written)?.census();
+        let later = Texts::of(&written)?;
+        let kept = later.census();
         let texts = Texts::of(body)?;
         let with = |range: &Range<usize>, replacement| {
             let rewritten = self.rewritten(&[&body[..range.start], replacement, &body[range.end..]].concat())?;
             Some(Texts::of(&rewritten)?.census())
         };
         let is_ignored = |range: &Range<usize>| with(range, NONSENSE).is_some_and(|census| census.keys == kept.keys);
-        let is_unknown = |text: &Text<'_>| match text.is_key {
-            // A map that is ignored as a whole is the value of a key, which decides.
-            true => !is_readable || is_ignored(&text.value) && !is_ignored(texts.container(text)),
-            false => !is_ignored(&text.value) && with(&text.value, UNKNOWN_NAME).as_ref() == Some(&kept),
-        };
-        let suspects = self.suspects(&texts, &kept).into_iter();
-        let undeclared =
-            suspects.filter_map(|text| Some((text, self.own.dropped_at(&texts.keys_around(text), text.text)?)));
-        undeclared.take(MAX_SUSPECTS).find(|(text, _)| is_unknown(text)).map(|(_, dropped)| dropped)
-    }
-
-    /// Returns the keys that have vanished, and the texts that others have replaced, as a variant with `#[serde(other)]` does.
-    /// It has one of each kind. A type may empty a large map, so the first keys of all maps come first.
-    fn suspects<'t, 'b>(&self, texts: &'t Texts<'b>, kept: &Census) -> Vec<&'t Text<'b>> {
-        let census = texts.census();
         // A conversion may replace any text.
         let is_converted = self.is_converted || self.plan.is_some_and(Plan::converts);
-        let has_vanished = |text: &&Text<'_>| census.has_lost(text, kept) && (text.is_key || !is_converted);
-        let mut kinds = HashSet::new();
+        let may_be_variant = |vanished: &Vanished<'_, '_>| vanished.is_replaced && !is_converted;
+        let is_unknown = |vanished @ &Vanished { text, .. }: &Vanished<'_, '_>| match is_ignored(&text.value) {
+            // A map that is ignored as a whole is the value of a key, which decides.
+            true => text.is_key && !is_ignored(texts.container(text)),
+            false if !is_readable => text.is_key,
+            // Each unknown name becomes the variant with `#[serde(other)]`.
+            false => may_be_variant(vanished) && with(&text.bytes, UNKNOWN_NAME).as_ref() == Some(&kept),
+        };
+        let mut suspects = texts.vanished_in(&later);
+        suspects.retain(|vanished| vanished.text.is_key || may_be_variant(vanished));
+        // A type may empty a large map, so the first keys of all maps come first.
         let mut repetitions = HashMap::<_, usize>::new();
-        let mut suspects: Vec<_> =
-            texts.all().filter(has_vanished).filter(|text| kinds.insert(texts.kind(text))).collect();
-        suspects.sort_by_cached_key(|text| {
+        suspects.sort_by_cached_key(|Vanished { text, .. }| {
             let earlier = repetitions.entry(text.text).and_modify(|count| *count += 1).or_default();
             (!text.is_key, *earlier, text.position)
         });
-        suspects
+        let dropped =
+            |Vanished { text, .. }: &Vanished<'_, '_>| self.own.dropped_at(&texts.keys_around(text), text.text);
+        let undeclared = suspects.iter().filter_map(|vanished| Some((vanished, dropped(vanished)?)));
+        undeclared.take(MAX_SUSPECTS).find(|(vanished, _)| is_unknown(vanished)).map(|(_, dropped)| dropped)
     }
 
     fn rewritten(&self, body: &[u8]) -> Option<Vec<u8>> {

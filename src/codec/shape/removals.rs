@@ -3,7 +3,7 @@
 use std::collections::{BTreeSet, HashMap, VecDeque};
 
 use super::notes::Note;
-use super::{Member, OwnShape, Part, PartId, Plan, Shape};
+use super::{Member, OwnShape, Part, PartId, Plan, Shape, Upgrades};
 use crate::codec::path::label;
 
 /// A field or variant that the reader lacks, and does not declare as removed.
@@ -21,7 +21,7 @@ impl Shape {
         matches!(self.parts[part], Part::Struct(_) | Part::Enum { .. } | Part::Hole)
     }
 
-    /// Returns the children of a container. Those of a map are its keys and its values.
+    /// Returns the children of a container, or the keys and the values of a map.
     fn contents(&self, part: PartId) -> Vec<PartId> {
         match self.parts[part] {
             Part::List(entry) if self.is_map(part) => self.parts[entry].children().collect(),
@@ -29,12 +29,19 @@ impl Shape {
         }
     }
 
+    /// The children of a message include its previous versions.
+    fn unnamed_children(&self, part: PartId, upgrades: &Upgrades) -> Vec<PartId> {
+        let contents = if self.is_named(part) { Vec::new() } else { self.contents(part) };
+        let previous = upgrades.get(&part).into_iter().flat_map(|upgrade| &upgrade.previous);
+        contents.into_iter().chain(previous.map(|(_, part)| *part)).collect()
+    }
+
     fn member(&self, part: PartId, name: &str) -> Option<&Member> {
         self.parts[part].members().iter().find(|member| member.names.iter().any(|known| known == name))
     }
 
     /// Notes a removal at the end of a path from a part.
-    pub(super) fn note_removal(&mut self, part: PartId, path: &str) {
+    pub(super) fn note_removal(&mut self, part: PartId, path: &str, upgrades: &Upgrades) {
         let mut visited = BTreeSet::new();
         let mut open = vec![(part, path)];
         while let Some((part, path)) = open.pop() {
@@ -42,7 +49,7 @@ impl Shape {
                 continue;
             }
             if !self.is_named(part) {
-                open.extend(self.contents(part).into_iter().map(|child| (child, path)));
+                open.extend(self.unnamed_children(part, upgrades).into_iter().map(|child| (child, path)));
                 continue;
             }
             match path.split_once('.') {
@@ -70,7 +77,9 @@ impl OwnShape {
         while let Some(id) = open.pop_front().filter(|id| *id != part) {
             let members = self.shape.parts[id].members().iter().enumerate();
             let named = members.map(|(at, member)| (member.part, Some(self.shape.written_name(id, at))));
-            for (child, name) in named.chain(self.unnamed_children(id).into_iter().map(|child| (child, None))) {
+            for (child, name) in
+                named.chain(self.shape.unnamed_children(id, &self.upgrades).into_iter().map(|child| (child, None)))
+            {
                 if !ways.contains_key(&child) {
                     ways.insert(child, ways[&id].iter().copied().chain(name).collect());
                     open.push_back(child);
@@ -105,17 +114,10 @@ impl OwnShape {
         let has_keys = |part: &PartId| self.shape.is_named(*part) || self.shape.is_map(*part);
         while let Some(part) = open.pop() {
             if visited.insert(part) && !has_keys(&part) {
-                open.extend(self.unnamed_children(part));
+                open.extend(self.shape.unnamed_children(part, &self.upgrades));
             }
         }
         visited.into_iter().filter(has_keys).collect()
-    }
-
-    /// Those of a message include its previous versions.
-    fn unnamed_children(&self, part: PartId) -> Vec<PartId> {
-        let contents = if self.shape.is_named(part) { Vec::new() } else { self.shape.contents(part) };
-        let previous = self.upgrades.get(&part).into_iter().flat_map(|upgrade| &upgrade.previous);
-        contents.into_iter().chain(previous.map(|(_, part)| *part)).collect()
     }
 
     fn describe(&self, way: Vec<&str>, name: &str) -> Dropped {

@@ -1,6 +1,6 @@
 //! The search for fields that a reader would drop, which hosts and gates run before they encode a value again.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 
 use distribute::__companion::find_loss;
 use distribute::Message;
@@ -113,4 +113,60 @@ fn changes_that_a_type_makes_on_purpose_are_no_loss() {
     let rest = Rest { sessions, cache: Some(entry()), status: "up".into(), unordered: keys().collect() };
     assert_eq!(lost::<Own>(Own { rest: rest.clone() }), None);
     assert_eq!(lost::<Own>(Later { rest, credit: 500 }).as_deref(), Some("Own.credit"));
+}
+
+#[test]
+fn field_is_found_beside_variants_that_know_its_name() {
+    types! {
+        #[serde(tag = "type", content = "data")]
+        enum Later { Card { fee: u64 }, Cash { fee: u64 } }
+        #[serde(tag = "type", content = "data")]
+        enum Earlier { Card { fee: u64 }, Cash {} }
+        struct Entry<T> { id: String, #[serde(flatten)] kind: T }
+
+        #[message(tag = "t")]
+        struct New(Vec<Entry<Later>>);
+        #[message(tag = "t")]
+        struct Old(Vec<Entry<Earlier>>);
+    }
+    let kinds = std::iter::repeat_n(Later::Card { fee: 2 }, 1000).chain([Later::Cash { fee: 2 }]);
+    let new = New(kinds.enumerate().map(|(id, kind)| Entry { id: id.to_string(), kind }).collect());
+    assert_eq!(lost::<Old>(new).as_deref(), Some("Old.fee"));
+}
+
+#[test]
+fn unknown_variant_is_found_in_keys_and_sets() {
+    types! {
+        #[derive(Eq, Hash)]
+        enum Later { Voucher, Gift }
+        #[derive(Eq, Hash)]
+        enum Earlier { #[serde(other)] Unknown }
+
+        #[message(tag = "t")]
+        struct New { sums: HashMap<Later, u8>, kinds: HashSet<Later>, note: serde_json::Value }
+        #[message(tag = "t")]
+        struct Old { sums: HashMap<Earlier, u8>, kinds: HashSet<Earlier>, note: serde_json::Value }
+    }
+    let new = || New { sums: HashMap::new(), kinds: HashSet::new(), note: 1.into() };
+    assert!(lost::<Old>(New { sums: [(Later::Voucher, 5), (Later::Gift, 7)].into(), ..new() }).is_some());
+    assert!(lost::<Old>(New { kinds: [Later::Voucher, Later::Gift].into(), ..new() }).is_some());
+}
+
+#[test]
+fn declaration_covers_previous_types_and_unread_fields() {
+    types! {
+        #[message(tag = "t")]
+        struct Stored { euros: u8, credit: u8 }
+        #[message(tag = "t")]
+        struct First { euros: u8 }
+        #[message(tag = "t", version = 2, previous = First, removed = "credit")]
+        struct Second { cents: u8, #[serde(skip_deserializing, skip_serializing_if = "Option::is_none")] last: Option<u8> }
+    }
+    impl From<First> for Second {
+        fn from(first: First) -> Self {
+            Self { cents: first.euros, last: None }
+        }
+    }
+    assert_eq!(lost::<Second>(Stored { euros: 0, credit: 5 }), None);
+    assert_eq!(lost::<Second>(Second { cents: 0, last: Some(1) }), None);
 }

@@ -190,3 +190,31 @@ fn version_of_a_transparent_field_is_refused() {
     assert!(read::<New>(Old { price: Some(First(5)) }).unwrap_err().contains("version 2 of `money`"));
     assert!(read::<Old>(New { price: Some(Second(500)) }).unwrap_err().contains("version 1 of `money`"));
 }
+
+#[test]
+fn tagged_version_is_never_converted_twice_or_not_at_all() {
+    types! {
+        #[message(tag = "event")]
+        #[serde(tag = "type")]
+        enum First { Paid { amount: u64 } }
+        #[message(tag = "event", version = 2, previous = First, same_fields = true)]
+        #[serde(tag = "type")]
+        enum Second { Paid { amount: u64 } }
+
+        #[message(tag = "order")]
+        struct Old { history: Vec<First>, last: Option<First> }
+        #[message(tag = "order")]
+        struct New { history: Vec<Second>, last: Option<Second> }
+        #[message(tag = "order")]
+        struct Required { history: Vec<Second>, last: Second }
+    }
+    impl From<First> for Second {
+        fn from(First::Paid { amount }: First) -> Self {
+            Self::Paid { amount: 100 * amount }
+        }
+    }
+    let new = || New { history: vec![], last: Some(Second::Paid { amount: 500 }) };
+    assert_eq!(read(new()), Ok(Required { history: vec![], last: Second::Paid { amount: 500 } }));
+    assert!(read::<Old>(new()).unwrap_err().ends_with("within it, found 2; update the reader first"));
+    assert!(read::<New>(Old { history: vec![], last: Some(First::Paid { amount: 5 }) }).is_err());
+}

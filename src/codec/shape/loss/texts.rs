@@ -1,6 +1,6 @@
 //! The keys and strings of a named body, with their places.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::hash::{BuildHasher, Hash};
 use std::ops::Range;
 
@@ -26,6 +26,7 @@ pub(super) struct Text<'a> {
     pub(super) position: usize,
     /// Hash of the keys around it. All elements of a list have the same.
     path: u64,
+    pub(super) bytes: Range<usize>,
     /// Bytes of the value of a key, or of the string itself.
     pub(super) value: Range<usize>,
     container: usize,
@@ -37,17 +38,31 @@ pub(super) struct Text<'a> {
 #[derive(Default)]
 struct Container {
     bytes: Range<usize>,
-    /// Hash of its keys and of its first value, which is the tag of an enum. Maps in which it differs may have other types.
-    signature: u64,
+    parent: usize,
 }
 
 /// How often a body has each text at each path. It does not depend on the order of entries and elements.
 #[derive(Default, PartialEq)]
 pub(super) struct Census {
-    pub(super) keys: HashMap<u64, usize>,
-    strings: HashMap<u64, usize>,
-    /// Number of all strings at each path.
-    totals: HashMap<u64, usize>,
+    pub(super) keys: Counts,
+    strings: Counts,
+}
+
+type Counts = HashMap<u64, usize>;
+
+fn counts(ids: impl Iterator<Item = u64>) -> Counts {
+    let mut counts = Counts::new();
+    for id in ids {
+        *counts.entry(id).or_default() += 1;
+    }
+    counts
+}
+
+/// A text of one body that a later body lacks in that place.
+pub(super) struct Vanished<'t, 'a> {
+    pub(super) text: &'t Text<'a>,
+    /// Whether the later body has gained a text at its path.
+    pub(super) is_replaced: bool,
 }
 
 fn hash(value: impl Hash) -> u64 {
@@ -76,11 +91,8 @@ impl<'a> Parser<'a> {
     }
 
     fn add(&mut self, text: &'a str, is_key: bool, Place { container, position, key, path, .. }: Place, start: usize) {
-        self.texts.all.push(Text { text, is_key, position, path, value: start..self.at(), container, key });
-        if is_key || position == 0 {
-            let signature = &mut self.texts.containers[container].signature;
-            *signature = hash((*signature, text));
-        }
+        let bytes = start..self.at();
+        self.texts.all.push(Text { text, is_key, position, path, value: bytes.clone(), bytes, container, key });
     }
 
     fn value(&mut self, place: Place) -> Option<()> {
@@ -100,7 +112,7 @@ impl<'a> Parser<'a> {
             }
         };
         let mut inner = Place { container: self.texts.containers.len(), position: 0, depth: place.depth + 1, ..place };
-        self.texts.containers.push(Container::default());
+        self.texts.containers.push(Container { parent: place.container, ..Container::default() });
         while !self.input.take_end() {
             if is_map {
                 self.entry(inner)?
@@ -114,6 +126,7 @@ impl<'a> Parser<'a> {
     }
 
     fn entry(&mut self, place: Place) -> Option<()> {
+        let start = self.at();
         let mut after_key = self.input;
         let name = match after_key.token().ok()? {
             Token::Text(name) => {
@@ -123,9 +136,10 @@ impl<'a> Parser<'a> {
             _ => self.value(place).map(|()| "")?,
         };
         let key = self.texts.all.len();
-        self.add(name, true, place, self.at());
+        self.add(name, true, place, start);
+        let start = self.at();
         self.value(Place { key: Some(key), path: hash((place.path, name)), ..place })?;
-        self.texts.all[key].value.end = self.at();
+        self.texts.all[key].value = start..self.at();
         Some(())
     }
 }
@@ -138,18 +152,8 @@ impl<'a> Texts<'a> {
         parser.value(Place::default()).map(|()| parser.texts)
     }
 
-    /// A key that is no string counts as an empty one, and is left out.
-    pub(super) fn all(&self) -> impl Iterator<Item = &Text<'a>> {
-        self.all.iter().filter(|text| !text.text.is_empty())
-    }
-
     pub(super) fn container(&self, text: &Text<'_>) -> &Range<usize> {
         &self.containers[text.container].bytes
-    }
-
-    /// Returns a number that texts share if a reader treats them alike.
-    pub(super) fn kind(&self, text: &Text<'_>) -> u64 {
-        hash((text.id(), text.is_key.then_some(self.containers[text.container].signature)))
     }
 
     /// From the whole value inwards.
@@ -161,35 +165,46 @@ impl<'a> Texts<'a> {
     }
 
     pub(super) fn census(&self) -> Census {
-        let mut census = Census::default();
-        for text in &self.all {
-            if text.is_key {
-                *census.keys.entry(text.id()).or_default() += 1;
-            } else {
-                *census.strings.entry(text.id()).or_default() += 1;
-                *census.totals.entry(text.path).or_default() += 1;
-            }
+        let [keys, strings] =
+            [true, false].map(|is_key| counts(self.all.iter().filter(|it| it.is_key == is_key).map(Text::id)));
+        Census { keys, strings }
+    }
+
+    /// Returns the texts that a later body lacks, and of equal ones only the first.
+    ///
+    /// Two variants may have a field of one name, which the reader knows in only one of them. So a text counts together with the
+    /// unchanged texts of the containers around it, which include each tag.
+    pub(super) fn vanished_in(&self, later: &Self) -> Vec<Vanished<'_, 'a>> {
+        let [before, after] = [self, later].map(|texts| counts(texts.all.iter().map(Text::id)));
+        let is_unchanged = |text: &Text<'_>| before.get(&text.id()) == after.get(&text.id());
+        let has_grown = |text: &&Text<'_>| before.get(&text.id()) < after.get(&text.id());
+        let grown: HashSet<_> = later.all.iter().filter(has_grown).map(|text| (text.path, text.is_key)).collect();
+        let ids = self.ids_in_context(&is_unchanged);
+        let mut left = counts(ids.iter().copied());
+        let kept = counts(later.ids_in_context(&is_unchanged).into_iter());
+        // A key that is no string counts as an empty one.
+        let texts = self
+            .all
+            .iter()
+            .zip(ids)
+            .filter(|(text, id)| !text.text.is_empty() && left.remove(id) > kept.get(id).copied());
+        texts.map(|(text, _)| Vanished { text, is_replaced: grown.contains(&(text.path, text.is_key)) }).collect()
+    }
+
+    fn ids_in_context(&self, is_context: &dyn Fn(&Text<'_>) -> bool) -> Vec<u64> {
+        let mut contexts = vec![0u64; self.containers.len()];
+        for text in self.all.iter().filter(|text| is_context(text)) {
+            contexts[text.container] = contexts[text.container].wrapping_add(text.id());
         }
-        census
+        for (at, container) in self.containers.iter().enumerate().skip(1) {
+            contexts[at] = hash((contexts[container.parent], contexts[at]));
+        }
+        self.all.iter().map(|text| hash((text.id(), contexts[text.container]))).collect()
     }
 }
 
 impl Text<'_> {
     fn id(&self) -> u64 {
-        hash((self.path, self.text))
-    }
-}
-
-impl Census {
-    /// Returns whether a later body has a key less often, or has replaced a string.
-    pub(super) fn has_lost(&self, text: &Text<'_>, later: &Self) -> bool {
-        let id = text.id();
-        match text.is_key {
-            true => later.keys.get(&id) < self.keys.get(&id),
-            false => {
-                later.strings.get(&id) < self.strings.get(&id)
-                    && later.totals.get(&text.path) >= self.totals.get(&text.path)
-            }
-        }
+        hash((self.path, self.text, self.is_key))
     }
 }

@@ -32,11 +32,12 @@ impl Planner<'_> {
         let name = label(if name.is_empty() { sent_name } else { name });
         self.work(name.len())?;
         // A part that is no message has an unknown version, unless a later version would have made it a message.
+        let is_first = |(shape, part): (&Shape, PartId), (other, message): (&Shape, PartId)| {
+            shape.is_complete() && other.has(message, Note::Tracked) && !shape.has(part, Note::Any)
+        };
         let mut is_known = match (content == from, own_content == to) {
-            (true, _) => own.is_checked || writer.is_complete() && reader.has(to, Note::Tracked),
-            (_, true) => {
-                sent.is_checked || reader.is_complete() && writer.has(from, Note::Tracked) && !reader.has(to, Note::Any)
-            }
+            (true, _) => own.is_checked || is_first((writer, from), (reader, to)),
+            (_, true) => sent.is_checked || is_first((reader, to), (writer, from)),
             _ => true,
         };
         if !is_known
@@ -114,9 +115,14 @@ impl Planner<'_> {
             let mut same_tag = own.iter().filter(|own| own.tag == sent.tag);
             let expected = same_tag.clone().next_back()?;
             (!same_tag.any(|own| is_readable(own, sent))).then(|| {
+                let remedy = match sent.version > expected.version {
+                    true => "update the reader first",
+                    false => {
+                        "serde hides that value from its conversion, so raise the version of the type around it too"
+                    }
+                };
                 format!(
-                    "expected version {} of `{}` within it, found {}; serde hides that value from a conversion, so raise the \
-                     version of the type around it, and convert it there",
+                    "expected version {} of `{}` within it, found {}; {remedy}",
                     expected.version, expected.tag, sent.version
                 )
             })
