@@ -308,6 +308,7 @@ struct Garbled;
 impl Message for Garbled {
     const TAG: &'static str = "test.note";
     const VERSION: u32 = 1;
+    const HAS_SHAPE: bool = false;
 
     fn encode(&self, out: &mut Vec<u8>) -> Result<(), CodecError> {
         out.extend_from_slice(&[7, 200, 0xff, 0xff]);

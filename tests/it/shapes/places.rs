@@ -92,9 +92,9 @@ fn compact_form_is_read_as_its_text_or_refused() {
         #[message(tag = "t")]
         struct Old { hosts: Vec<Option<IpAddr>>, socket: SocketAddr, id: uuid::Uuid, bytes: Bytes, v4: Option<Ipv4Addr> }
         #[message(tag = "t")]
-        struct Texts { hosts: Vec<Option<String>>, socket: Value, id: Value, bytes: Value, v4: Value }
+        struct Texts { hosts: Vec<Option<String>>, socket: Value, id: Value, bytes: Vec<u8>, v4: Value }
         #[message(tag = "t")]
-        struct Flat { #[serde(flatten)] all: Value }
+        struct Flat { bytes: Bytes, #[serde(flatten)] all: Value }
     }
     let json = json!({
         "hosts": ["10.0.0.1", "fd00::1"],
@@ -105,7 +105,7 @@ fn compact_form_is_read_as_its_text_or_refused() {
     });
     let old: Old = serde_json::from_value(json.clone()).unwrap();
     assert_eq!(serde_json::to_value(stored::<Texts>(old.clone()).unwrap()).unwrap(), json);
-    assert_eq!(stored(old.clone()), Ok(Flat { all: json }));
+    assert_eq!(serde_json::to_value(stored::<Flat>(old.clone()).unwrap()).unwrap(), json);
     let error = stored::<Texts>(Old { v4: Some(Ipv4Addr::LOCALHOST), ..old }).unwrap_err().to_string();
     assert!(error.starts_with("Texts.v4: expected a value as JSON has it, found the compact form"), "{error}");
 }
