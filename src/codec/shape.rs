@@ -9,10 +9,11 @@
 //! peer ---declaration--> its shape ---+                   +--named-----------+
 //! ```
 
+mod ambiguity;
 mod body;
 mod build;
 mod declaration;
-mod definitions;
+pub(crate) mod escape;
 mod faults;
 #[cfg(feature = "macros")]
 pub(crate) mod form;
@@ -33,11 +34,10 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
+pub(crate) use self::ambiguity::check_definitions;
+pub use self::build::{Definition, Layout, MessageLayout};
 pub(crate) use self::build::{Describe, Migration, OwnShape, Upgrades};
-pub use self::build::{Layout, MessageLayout};
 pub(crate) use self::declaration::{Declaration, Role};
-pub use self::definitions::Definition;
-pub(crate) use self::definitions::check_definitions;
 pub(crate) use self::faults::{Remark, Scope};
 pub(crate) use self::loss::Audit;
 use self::notes::Note;

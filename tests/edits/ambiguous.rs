@@ -1,5 +1,7 @@
 //! A program with versions that a reader could confuse. It is a test of its own, because no node starts in it.
 
+extern crate strict_tokio as tokio;
+
 use distribute::error::StartError;
 use distribute::message::{Envelope, Shapes};
 use distribute::{Cookie, Message, Node};

@@ -22,7 +22,7 @@ use crate::wire::Schema;
 /// version like a mailbox. An envelope contains the [shape](Message#changes-between-builds) of its type, so another build
 /// reads it by name. The shape takes about 15 bytes for each field and variant.
 ///
-/// Clones share the body, and copy only the tag.
+/// Clones share the body, and copy only the tag. Envelopes are equal if their bytes are, which include the shape.
 ///
 /// ```
 /// use distribute::message::Envelope;

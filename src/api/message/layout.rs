@@ -1,28 +1,12 @@
 //! Layouts of types that implement [`Message`], as the default implementation and the macros describe them.
 
-use std::any::{TypeId, type_name};
-use std::panic::catch_unwind;
-
-use bytes::Bytes;
+use std::any::TypeId;
 
 use super::coder::Nested;
 use super::reply_guard::ReplyGuard;
-use super::types::Message;
+use super::types::{Message, has_default_decoder};
 use crate::codec::shape::{Describe, Layout, MessageLayout, Migration, Trace};
 use crate::codec::{self, Cold, Stop};
-use crate::error::CodecError;
-
-/// The body for which the default of [`Message::decode`] identifies itself.
-static PROBE: Bytes = Bytes::from_static(&[0; 64]);
-
-pub(super) fn check_for_probe<M>(body: &Bytes) -> Result<(), CodecError> {
-    if std::ptr::eq(body, &PROBE) { Err(CodecError::encode(type_name::<M>())) } else { Ok(()) }
-}
-
-/// Returns whether the bodies of a type are the bincode that its shape describes.
-fn has_default_decoder<M: Message>() -> bool {
-    catch_unwind(|| M::decode(&PROBE, 0).err()).is_ok_and(|error| error == check_for_probe::<M>(&PROBE).err())
-}
 
 impl Layout {
     /// Returns the layout of a type that implements `Message` by hand, so it may override `migrate`.

@@ -1,5 +1,6 @@
 //! Builds the shape of a type of this program.
 
+mod definitions;
 mod messages;
 mod site;
 
@@ -7,8 +8,10 @@ use std::any::TypeId;
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::net::{IpAddr, SocketAddr};
 
+pub use self::definitions::Definition;
+use self::definitions::definition_of;
+pub(super) use self::definitions::definitions;
 use self::site::Site;
-use super::definitions::definition_of;
 use super::notes::{CompactForm, Note};
 use super::trace::{Author, Probe, Samples, Step, Trace};
 use super::{Argument, MAX_DEPTH, MAX_SHAPE_SIZE, Member, Part, PartId, Shape, Versions};

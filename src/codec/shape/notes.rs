@@ -5,7 +5,7 @@
 
 use std::fmt;
 
-use super::text::{escaped, unescaped};
+use super::escape::{escaped, unescaped};
 use super::{Member, Part, PartId, Shape};
 use crate::util::trees::IntoTree;
 

@@ -75,7 +75,9 @@ fn samples(files: &Files) -> Result<()> {
     files.sample("token", "1.2.300".parse::<FencingToken>()?)?;
     files.sample("enum", State::Paid(300))?;
     files.sample("struct", Order { item: "tea".into(), states: vec![State::New, State::Sent { to: name }] })?;
-    files.sample("nested", vec![Envelope::new(&State::New)?])
+    // The bytes of an envelope depend on the release that made it, so compare what it holds.
+    let contents = |all: Vec<Envelope>| all.iter().map(Envelope::decode::<State>).collect::<Vec<_>>();
+    files.sample_by("nested", vec![Envelope::new(&State::New)?], contents)
 }
 
 enum Files {
@@ -85,12 +87,16 @@ enum Files {
 
 impl Files {
     fn sample<M: Message + PartialEq + Debug>(&self, name: &str, value: M) -> Result<()> {
+        self.sample_by(name, value, |value| value)
+    }
+
+    fn sample_by<M: Message, K: PartialEq + Debug>(&self, name: &str, value: M, key: impl Fn(M) -> K) -> Result<()> {
         let file = format!("{name}.envelope");
         match self {
             Self::Write => fs::write(file, Envelope::new(&value)?.to_bytes())?,
             Self::Read => {
                 let decoded = Envelope::from_bytes(fs::read(&file)?.into()).and_then(|envelope| envelope.decode::<M>());
-                assert_eq!(decoded, Ok(value), "{file}");
+                assert_eq!(decoded.map(&key), Ok(key(value)), "{file}");
             }
         }
         Ok(())

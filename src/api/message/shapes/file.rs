@@ -3,7 +3,8 @@
 use std::fmt;
 
 use crate::codec::shape::Shape;
-use crate::codec::shape::text::{InvalidLine, Line, escaped, lines};
+use crate::codec::shape::escape::escaped;
+use crate::codec::shape::text::{InvalidLine, Line, lines};
 use crate::wire::Schema;
 
 /// Number of the format that this version writes and reads.

@@ -1,31 +1,15 @@
-//! The message types of the program that have a later version or removed fields.
+//! Finds versions that a reader could mistake for an earlier one.
 //!
-//! Tracing finds them through this list, wherever they are nested. Within `flatten`, `tag` and `untagged`, serde reads from a
-//! buffer of its own, and no reader learns the type of a value. There only the fields can tell two versions apart.
+//! Within `flatten`, `tag` and `untagged`, serde reads from a buffer of its own, and no reader learns the type of a value.
+//! There only the fields can tell two versions apart.
 
-use std::any::TypeId;
-use std::collections::{HashMap, HashSet};
-use std::sync::{LazyLock, OnceLock};
+use std::collections::HashSet;
+use std::sync::OnceLock;
 
+use super::build::definitions;
 use super::notes::{Note, Presence};
 use super::plan::{Op, OpId};
-use super::{Describe, Layout, MessageLayout, OwnShape, Pairing, Part, Plan, Shape, Upgrades, Versions, is_tracing};
-
-/// Entry of the list, which the derive adds.
-#[doc(hidden)]
-#[derive(Debug)]
-pub struct Definition(pub Describe);
-
-inventory::collect!(Definition);
-
-static DEFINITIONS: LazyLock<HashMap<TypeId, MessageLayout>> = LazyLock::new(|| {
-    let layouts = inventory::iter::<Definition>().map(|Definition(layout)| layout());
-    layouts.filter_map(|layout| if let Layout::Message(it) = layout { Some((it.id, *it)) } else { None }).collect()
-});
-
-pub(super) fn definition_of(id: TypeId) -> Option<&'static MessageLayout> {
-    DEFINITIONS.get(&id)
-}
+use super::{Layout, MessageLayout, OwnShape, Pairing, Part, Plan, Shape, Upgrades, Versions, is_tracing};
 
 /// # Errors
 /// Names the types with a version that a reader could mistake for an earlier one.
@@ -37,7 +21,7 @@ pub(crate) fn check_definitions() -> Result<(), &'static str> {
         None if is_tracing() => return Ok(()),
         // The check runs decoders of the user, so it holds no lock.
         None => {
-            let faults = faults(&Vec::from_iter(DEFINITIONS.values()));
+            let faults = faults(&definitions());
             FAULTS.get_or_init(|| faults)
         }
     };
