@@ -90,6 +90,7 @@ mod in_a_plain_struct {
     use super::*;
 
     orders!({
+        #[expect(clippy::vec_box, reason = "the box is one of the containers under test")]
         pub(super) struct Line(pub(super) Vec<Box<Price>>);
 
         #[message(tag = "order")]
