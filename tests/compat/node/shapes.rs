@@ -107,7 +107,9 @@ trait Office {
 }
 
 fn shapes<M: Message>() -> Shapes {
-    Shapes::new().message::<M>().message::<Box<Ledger>>().client::<OfficeClient>().client::<JournalClient>()
+    // Early releases could not trace the values of this map, and `allow` is the upgrade step for such a hole.
+    let shapes = Shapes::new().allow("Ledger.all[].value");
+    shapes.message::<M>().message::<Box<Ledger>>().client::<OfficeClient>().client::<JournalClient>()
 }
 
 fn ticket() -> Ticket {
