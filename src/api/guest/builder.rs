@@ -32,7 +32,7 @@ impl Node {
     ///
     /// Requires the feature `guests`.
     ///
-    /// The name has the address to bind, as in [`builder`](Self::builder), with a port of its own. Guests may reach the
+    /// The name has the address to bind, as in [`member`](Self::member), with a port of its own. Guests may reach the
     /// gate at any other address.
     ///
     /// # The cookie of the gates

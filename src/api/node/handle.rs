@@ -24,7 +24,7 @@ use crate::util::tasks::spawn_boxed;
 ///
 /// | to | use |
 /// |---|---|
-/// | configure a node | [`member`](Self::member), [`builder`](Self::builder), [`from_env`](Self::from_env), [`from_file`](Self::from_file), [`from_settings`](Self::from_settings) |
+/// | configure a node | [`member`](Self::member), [`from_env`](Self::from_env), [`from_file`](Self::from_file), [`from_settings`](Self::from_settings) |
 /// | wait for its cluster | [`ready`](Self::ready), [`is_ready`](Self::is_ready), [`is_serving`](Self::is_serving), [`join_report`](Self::join_report) |
 /// | stop it | [`run_until_signal`](Self::run_until_signal), [`shutdown`](Self::shutdown), [`stopped`](Self::stopped), [`drain`](Self::drain), [`before_drain`](Self::before_drain) |
 /// | serve a trait or a method | [`serve`](Self::serve), [`handle`](Self::handle), [`handle_inline`](Self::handle_inline) |
