@@ -312,7 +312,10 @@ async fn check<W: Build, R: Build>() {
     }
     println!("{counts:?}");
     assert!(faults.is_empty(), "{} faults:\n{}", faults.len(), faults.join("\n"));
-    assert!(4 * counts["read whole"] > samples.len(), "a library that refuses everything would pass: {counts:?}");
+    // The seed decides how many samples no reader may accept.
+    let readable = samples.iter().filter(|sample| !sample.results.is_empty()).count();
+    assert!(4 * counts["read whole"] > readable, "a host that refuses everything would pass: {counts:?}");
+    assert!(4 * counts.get("refused").unwrap_or(&0) < readable, "too many needless refusals: {counts:?}");
 }
 
 #[tokio::test(start_paused = true)]
