@@ -123,7 +123,7 @@ struct Versions {
     readable_since: u32,
     /// Oldest version that this one can read.
     oldest: u32,
-    /// Whether the version is part of the schema, so that another version refuses all values, and not only those that have it.
+    /// Whether the version is part of the schema. If so, a mismatch refuses even the values that do not contain this message.
     is_checked: bool,
 }
 

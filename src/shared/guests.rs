@@ -38,7 +38,7 @@ pub(crate) enum RoleState {
 
 #[derive(Debug)]
 pub(crate) struct GateState {
-    /// Those of its member.
+    /// The gate records rejected types in the health of its member.
     pub(crate) type_faults: Arc<TypeFaults>,
     pub(crate) cookie: Cookie,
     /// Has the clock.

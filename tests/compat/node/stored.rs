@@ -75,7 +75,7 @@ fn samples(files: &Files) -> Result<()> {
     files.sample("token", "1.2.300".parse::<FencingToken>()?)?;
     files.sample("enum", State::Paid(300))?;
     files.sample("struct", Order { item: "tea".into(), states: vec![State::New, State::Sent { to: name }] })?;
-    // The bytes of an envelope depend on the release that made it, so compare what it holds.
+    // Releases encode an envelope differently, so compare the decoded values.
     let contents = |all: Vec<Envelope>| all.iter().map(Envelope::decode::<State>).collect::<Vec<_>>();
     files.sample_by("nested", vec![Envelope::new(&State::New)?], contents)
 }
