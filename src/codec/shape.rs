@@ -39,7 +39,7 @@ pub use self::build::{Definition, Layout, MessageLayout};
 pub(crate) use self::build::{Describe, Migration, OwnShape, Upgrades};
 pub(crate) use self::declaration::{Declaration, Role};
 pub(crate) use self::faults::{Remark, Scope};
-pub(crate) use self::loss::Audit;
+pub(crate) use self::loss::{Audit, Lost};
 use self::notes::Note;
 pub(crate) use self::plan::Plan;
 pub(crate) use self::planner::Pairing;

@@ -5,21 +5,24 @@ use std::fmt;
 use super::envelope::Envelope;
 use super::reading::Reading;
 use super::types::{Message, type_info};
-use crate::codec::shape::{Audit, Dropped, Shape};
+use crate::codec::shape::{Audit, Declaration, Dropped, Lost, Shape};
 use crate::codec::{self, Cold, Format};
 
-/// A field or variant of an envelope that its reader neither knows nor declares as removed.
+/// A part of an envelope that its reader does not keep, and does not declare as removed.
 #[derive(Debug)]
 pub struct Loss {
-    dropped: Dropped,
+    lost: Lost,
     /// Whether version 0.1 has written the envelope. A type could not declare removals then.
     pub is_of_0_1: bool,
 }
 
 impl fmt::Display for Loss {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Dropped { path, declaration } = &self.dropped;
-        write!(f, "this build does not know `{path}`; update it, or declare `#[message(removed = {declaration:?})]`")
+        let (verb, Dropped { path, declaration }) = match &self.lost {
+            Lost::Unknown(dropped) => ("does not know", dropped),
+            Lost::Rounded(dropped) => ("rounds", dropped),
+        };
+        write!(f, "this build {verb} `{path}`; update it, or declare `#[message(removed = {declaration:?})]`")
     }
 }
 
@@ -37,7 +40,8 @@ pub fn find_loss<M: Message>(envelope: &Envelope, decoded: &M) -> Option<Loss> {
         written: &|| codec::like_json(decoded),
         rewrite: &|cold: &mut Cold<'_, '_>| Ok(codec::like_json(&M::from_cold(cold, version)?)?),
     };
-    let dropped = audit.run(format, envelope.body())?;
-    let writer = envelope.schema().shape.as_ref().and_then(|shape| Shape::decode(shape.bytes()).ok());
-    Some(Loss { dropped, is_of_0_1: !writer.is_some_and(|shape| shape.is_complete()) })
+    let lost = audit.run(format, envelope.body())?;
+    // The hash of a large shape does not show its writer.
+    let is_of_0_1 = |shape: &Declaration| Shape::decode(shape.bytes()).is_ok_and(|shape| !shape.is_complete());
+    Some(Loss { lost, is_of_0_1: envelope.schema().shape.as_deref().is_none_or(is_of_0_1) })
 }

@@ -12,7 +12,7 @@ pub use self::definitions::Definition;
 use self::definitions::definition_of;
 pub(super) use self::definitions::definitions;
 use self::site::Site;
-use super::notes::{CompactForm, Note};
+use super::notes::{CompactForm, Note, Unseen};
 use super::trace::{Author, Probe, Samples, Step, Trace};
 use super::{Argument, MAX_DEPTH, MAX_SHAPE_SIZE, Member, Part, PartId, Shape, Versions};
 use crate::codec::cold::{Convert, Names, Request, Want};
@@ -84,6 +84,8 @@ pub(crate) struct Upgrade {
     pub(super) convert: Convert,
     /// Versions and contents of the previous types, newest first.
     pub(super) previous: Vec<(u32, PartId)>,
+    /// The messages that tracing does not find in each of those versions.
+    pub(super) unseen: HashMap<u32, Vec<Unseen>>,
 }
 
 /// Shape of a type of this program.
@@ -480,14 +482,15 @@ impl Builder {
     fn upgrades(&mut self) -> Upgrades {
         let mut upgrades = Upgrades::new();
         while let Some((id, convert, previous)) = self.migrations.pop() {
-            let add = |layout: MessageLayout| {
-                let known = (layout.version, self.content(&layout).1);
-                self.messages.push((known.1, layout));
-                known
-            };
-            let previous = previous.into_iter().map(add).collect();
+            let contents: Vec<_> = previous.iter().map(|layout| self.content(layout).1).collect();
             self.trace_pending();
-            upgrades.insert(id, Upgrade { convert, previous });
+            let mut upgrade = Upgrade { convert, previous: Vec::new(), unseen: HashMap::new() };
+            for (content, layout) in contents.into_iter().zip(previous) {
+                upgrade.previous.push((layout.version, content));
+                upgrade.unseen.insert(layout.version, self.unseen_versions(&layout, content));
+                self.messages.push((content, layout));
+            }
+            upgrades.insert(id, upgrade);
         }
         upgrades
     }

@@ -49,8 +49,12 @@ impl Declaration {
 
     /// Declares a shape. One that is too large loses notes, or is replaced by its hash so that only equal shapes are read.
     pub(crate) fn of(shape: &Shape) -> Self {
-        let choices: [fn(&Note) -> bool; 3] =
-            [|_| true, |note| *note == Note::Strict || *note >= Note::Complete, |_| false];
+        let choices: [fn(&Note) -> bool; 4] = [
+            |_| true,
+            |note| *note == Note::Strict || *note >= Note::Complete,
+            |note| matches!(note, Note::Strict | Note::Complete),
+            |_| false,
+        ];
         let mut encodings = choices.into_iter().map(|is_kept| shape.with_notes(is_kept).encode());
         let digest = || [&[DIGEST], &Sha256::digest(shape.encode_with(None))[..]].concat();
         Self::new(&encodings.find(|bytes| bytes.len() <= MAX_SHAPE_SIZE).unwrap_or_else(digest))

@@ -1,4 +1,4 @@
-//! Finds a field or variant of a body that its reader ignores.
+//! Finds a field or variant of a body that its reader ignores, or a number that it rounds.
 //!
 //! In bincode, the view knows which values it skips. A named body may pass through a buffer of serde, which drops unknown
 //! fields without a sign. So it is compared with the body that the decoded value writes. A key that has vanished may still be
@@ -18,11 +18,23 @@ use crate::codec::Format;
 use crate::codec::budget::Budget;
 use crate::codec::cbor::{NONSENSE, Style, UNKNOWN_NAME, Writer};
 use crate::codec::cold::{Arena, Cold};
+use crate::codec::path::WHOLE_VALUE;
 use crate::codec::stop::Stop;
+use crate::codec::token::Scalar;
 use crate::error::CodecError;
 
-/// Maximum number of vanished texts of one body that are examined. Each takes up to three runs of the decoder.
-const MAX_SUSPECTS: usize = 32;
+/// Number of the vanished texts that are examined in any body. Each takes up to three runs of the decoder.
+const MIN_SUSPECTS: usize = 32;
+
+/// More texts are examined while their number times the size of the body is below this.
+const SEARCHED_BYTES: usize = 4 << 20;
+
+#[derive(Debug)]
+pub(crate) enum Lost {
+    Unknown(Dropped),
+    /// The writer has an `f64`, and the reader an `f32`.
+    Rounded(Dropped),
+}
 
 /// The reader of one body.
 pub(crate) struct Audit<'a> {
@@ -40,15 +52,29 @@ type Rewrite<'a> = &'a dyn Fn(&mut Cold<'_, '_>) -> Result<Vec<u8>, Stop>;
 
 impl Audit<'_> {
     /// The body must have been decoded without an error.
-    pub(crate) fn run(&self, format: Format, body: &[u8]) -> Option<Dropped> {
+    pub(crate) fn run(&self, format: Format, body: &[u8]) -> Option<Lost> {
         if format == Format::Named {
-            return self.ignored(body, true);
+            return self.compare(body, || true);
         }
         let plan = self.plan?;
-        self.skipped(plan, body).or_else(|| {
-            let named = plan.describes_names().then(|| as_named(plan, body).ok())??;
-            self.ignored(&named, self.rewritten(&named).is_some())
+        self.skipped(plan, body).map(Lost::Unknown).or_else(|| {
+            let describes_names = plan.describes(|part| matches!(part, Part::Struct(_) | Part::Enum { .. }));
+            let may_round = plan.describes(|part| *part == Part::Scalar(Scalar::F64));
+            let named = (describes_names || may_round).then(|| as_named(plan, body).ok())??;
+            let lost = self.compare(&named, || self.rewritten(&named).is_some());
+            lost.filter(|lost| describes_names || matches!(lost, Lost::Rounded(_)))
         })
+    }
+
+    /// Compares a named body with the one that its value writes.
+    fn compare(&self, body: &[u8], is_readable: impl FnOnce() -> bool) -> Option<Lost> {
+        let written = (self.written)().ok().filter(|written| written != body)?;
+        let (texts, later) = (Texts::of(body)?, Texts::of(&written)?);
+        let rounded = texts.rounded_in(&later).find_map(|keys| {
+            let (name, around) = keys.split_last().unwrap_or((&WHOLE_VALUE, &[]));
+            self.own.dropped_at(around, name)
+        });
+        rounded.map(Lost::Rounded).or_else(|| self.ignored(body, &texts, &later, is_readable()).map(Lost::Unknown))
     }
 
     fn skipped(&self, plan: &Plan, body: &[u8]) -> Option<Dropped> {
@@ -62,11 +88,8 @@ impl Audit<'_> {
     }
 
     /// Unless the body `is_readable`, each vanished key counts as unknown.
-    fn ignored(&self, body: &[u8], is_readable: bool) -> Option<Dropped> {
-        let written = (self.written)().ok().filter(|written| written != body)?;
-        let later = Texts::of(&written)?;
+    fn ignored(&self, body: &[u8], texts: &Texts<'_>, later: &Texts<'_>, is_readable: bool) -> Option<Dropped> {
         let kept = later.census();
-        let texts = Texts::of(body)?;
         let with = |range: &Range<usize>, replacement| {
             let rewritten = self.rewritten(&[&body[..range.start], replacement, &body[range.end..]].concat())?;
             Some(Texts::of(&rewritten)?.census())
@@ -82,7 +105,7 @@ impl Audit<'_> {
             // Each unknown name becomes the variant with `#[serde(other)]`.
             false => may_be_variant(vanished) && with(&text.bytes, UNKNOWN_NAME).as_ref() == Some(&kept),
         };
-        let mut suspects = texts.vanished_in(&later);
+        let mut suspects = texts.vanished_in(later);
         suspects.retain(|vanished| vanished.text.is_key || may_be_variant(vanished));
         // A type may empty a large map, so the first keys of all maps come first.
         let mut repetitions = HashMap::<_, usize>::new();
@@ -93,7 +116,8 @@ impl Audit<'_> {
         let dropped =
             |Vanished { text, .. }: &Vanished<'_, '_>| self.own.dropped_at(&texts.keys_around(text), text.text);
         let undeclared = suspects.iter().filter_map(|vanished| Some((vanished, dropped(vanished)?)));
-        undeclared.take(MAX_SUSPECTS).find(|(vanished, _)| is_unknown(vanished)).map(|(_, dropped)| dropped)
+        let examined = MIN_SUSPECTS.max(SEARCHED_BYTES / body.len().max(1));
+        undeclared.take(examined).find(|(vanished, _)| is_unknown(vanished)).map(|(_, dropped)| dropped)
     }
 
     fn rewritten(&self, body: &[u8]) -> Option<Vec<u8>> {
@@ -116,11 +140,10 @@ impl Plan {
         self.ops.iter().any(|op| matches!(op, Op::Upgrade { .. }))
     }
 
-    /// Returns whether it leaves fields or variants to the reader, so that it does not know which of them are used.
-    fn describes_names(&self) -> bool {
+    /// Returns whether it leaves a part of this kind to the reader, so that it does not know what becomes of it.
+    fn describes(&self, is_kind: fn(&Part) -> bool) -> bool {
         let parts = &self.writer.parts;
-        let is_named = |id: usize| matches!(parts[id], Part::Struct(_) | Part::Enum { .. });
-        let has_names = leads_to(parts.len(), |id| parts[id].children(), is_named);
-        self.ops.iter().any(|op| matches!(op, Op::Describe { part, .. } if has_names[*part]))
+        let has_kind = leads_to(parts.len(), |id| parts[id].children(), |id| is_kind(&parts[id]));
+        self.ops.iter().any(|op| matches!(op, Op::Describe { part, .. } if has_kind[*part]))
     }
 }

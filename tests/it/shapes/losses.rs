@@ -170,3 +170,37 @@ fn declaration_covers_previous_types_and_unread_fields() {
     assert_eq!(lost::<Second>(Stored { euros: 0, credit: 5 }), None);
     assert_eq!(lost::<Second>(Second { cents: 0, last: Some(1) }), None);
 }
+
+#[test]
+fn rounded_number_is_lost_unless_it_is_declared() {
+    types! {
+        #[message(tag = "t")]
+        struct Wide { rates: Vec<f64>, #[serde(skip_serializing_if = "Option::is_none")] end: Option<u8> }
+        #[message(tag = "t")]
+        struct Narrow { rates: Vec<f32>, end: Option<u8> }
+        #[message(tag = "t", removed = "rates")]
+        struct Declared { rates: Vec<f32>, end: Option<u8> }
+    }
+    for end in [Some(1), None] {
+        assert_eq!(lost::<Narrow>(Wide { rates: vec![0.5, 0.1], end }).as_deref(), Some("Narrow.rates"));
+        assert_eq!(lost::<Narrow>(Wide { rates: vec![0.5, 0.1f32.into()], end }), None);
+        assert_eq!(lost::<Declared>(Wide { rates: vec![0.1], end }), None);
+        assert_eq!(lost::<Wide>(Narrow { rates: vec![0.1], end }), None);
+    }
+}
+
+#[test]
+fn field_is_found_behind_many_entries_that_a_type_drops_on_purpose() {
+    fn emptied<'de, D: serde::Deserializer<'de>>(format: D) -> Result<BTreeMap<String, u8>, D::Error> {
+        <BTreeMap<String, u8> as serde::Deserialize>::deserialize(format).map(|_| BTreeMap::new())
+    }
+    types! {
+        #[message(tag = "t")]
+        struct New { caches: BTreeMap<String, BTreeMap<String, u8>>, #[serde(flatten)] rest: BTreeMap<String, u8> }
+        struct Cache(#[serde(deserialize_with = "emptied")] BTreeMap<String, u8>);
+        #[message(tag = "t")]
+        struct Old { caches: BTreeMap<String, Cache> }
+    }
+    let caches = (0..100).map(|n| (n.to_string(), [(format!("key{n}"), 1)].into())).collect();
+    assert_eq!(lost::<Old>(New { caches, rest: [("credit".into(), 5)].into() }).as_deref(), Some("Old.credit"));
+}

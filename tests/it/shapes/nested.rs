@@ -219,3 +219,59 @@ fn tagged_version_is_never_converted_twice_or_not_at_all() {
     assert!(read::<Old>(new()).unwrap_err().ends_with("within it, found 2; update the reader first"));
     assert!(read::<New>(Old { history: vec![], last: Some(First::Paid { amount: 5 }) }).is_err());
 }
+
+#[test]
+fn version_is_refused_if_only_one_build_hides_it() {
+    types! {
+        struct Extra { note: String }
+
+        #[message(tag = "order")]
+        struct Open { price: Euros, note: String }
+        #[message(tag = "order")]
+        struct Flat { price: Euros, #[serde(flatten)] extra: Extra }
+        #[message(tag = "order")]
+        struct NewOpen { price: Unconverted, note: String }
+        #[message(tag = "order")]
+        struct NewFlat { price: SameName, #[serde(flatten)] extra: Extra }
+        #[message(tag = "order")]
+        struct WithTip { price: Euros, tip: Option<Third>, #[serde(flatten)] extra: Extra }
+    }
+    let extra = || Extra { note: String::new() };
+    let open = || Open { price: EUROS, note: String::new() };
+    for error in
+        [read::<NewFlat>(open()).unwrap_err(), read::<NewOpen>(Flat { price: EUROS, extra: extra() }).unwrap_err()]
+    {
+        assert!(error.contains("expected version 2 of a type within it, found 1"), "{error}");
+    }
+    let error = read::<Open>(NewFlat { price: EUROS.into(), extra: extra() }).unwrap_err();
+    assert!(error.ends_with("found 2; update the reader first"), "{error}");
+    assert_eq!(read(open()), Ok(Flat { price: EUROS, extra: extra() }));
+    assert_eq!(read(open()), Ok(WithTip { price: EUROS, tip: None, extra: extra() }));
+}
+
+#[test]
+fn previous_type_needs_the_earlier_version_of_a_hidden_value() {
+    types! {
+        #[message(tag = "order")]
+        struct First { #[serde(flatten)] price: Euros }
+        #[message(tag = "order")]
+        struct Miscopied { #[serde(flatten)] price: SameName }
+        #[message(tag = "order", version = 2, previous = First, same_fields = true)]
+        struct Right { cents: u64 }
+        #[message(tag = "order", version = 2, previous = Miscopied, same_fields = true)]
+        struct Wrong { cents: u64 }
+    }
+    impl From<First> for Right {
+        fn from(first: First) -> Self {
+            Self { cents: Cents::from(first.price).cents }
+        }
+    }
+    impl From<Miscopied> for Wrong {
+        fn from(first: Miscopied) -> Self {
+            Self { cents: first.price.amount }
+        }
+    }
+    assert_eq!(read(First { price: EUROS }), Ok(Right { cents: 500 }));
+    let error = read::<Wrong>(First { price: EUROS }).unwrap_err();
+    assert!(error.contains("expected version 2 of `price` within it, found 1; its `previous` type"), "{error}");
+}

@@ -12,11 +12,18 @@ impl Builder {
     pub(super) fn note_unseen(&mut self) {
         for (part, message) in &self.messages {
             let Part::Message { content, .. } = self.shape.parts[*part] else { continue };
-            for MessageLayout { tag, version, readable_since, .. } in self.unseen_in(message, content) {
-                let unseen = Unseen { tag: tag.to_owned(), version, readable_since };
-                self.shape.notes.insert((*part, Note::Unseen(unseen)));
-            }
+            let unseen = self.unseen_versions(message, content);
+            self.shape.notes.extend(unseen.into_iter().map(|unseen| (*part, Note::Unseen(unseen))));
         }
+    }
+
+    pub(super) fn unseen_versions(&self, message: &MessageLayout, content: PartId) -> Vec<Unseen> {
+        let unseen = |MessageLayout { tag, version, readable_since, .. }| Unseen {
+            tag: tag.to_owned(),
+            version,
+            readable_since,
+        };
+        self.unseen_in(message, content).into_iter().map(unseen).collect()
     }
 
     pub(super) fn note_removed(&mut self, upgrades: &Upgrades) {

@@ -1,4 +1,4 @@
-//! The keys and strings of a named body, with their places.
+//! The keys, strings and floats of a named body, with their places.
 
 use std::collections::{HashMap, HashSet};
 use std::hash::{BuildHasher, Hash};
@@ -16,6 +16,7 @@ const MAX_DEPTH: usize = 2 * MAX_LEVELS as usize;
 pub(super) struct Texts<'a> {
     all: Vec<Text<'a>>,
     containers: Vec<Container>,
+    floats: Vec<(f64, Place)>,
 }
 
 /// A key that is a string, or another string.
@@ -105,8 +106,11 @@ impl<'a> Parser<'a> {
             Token::Map => true,
             Token::List => false,
             token => {
-                if let Token::Text(text) = token {
-                    self.add(text, false, place, start);
+                match token {
+                    Token::Text(text) => self.add(text, false, place, start),
+                    Token::F32(number) => self.texts.floats.push((number.into(), place)),
+                    Token::F64(number) => self.texts.floats.push((number, place)),
+                    _ => {}
                 }
                 return Some(());
             }
@@ -147,7 +151,7 @@ impl<'a> Parser<'a> {
 impl<'a> Texts<'a> {
     /// Returns `None` if the body is malformed.
     pub(super) fn of(body: &'a [u8]) -> Option<Self> {
-        let texts = Self { all: Vec::new(), containers: vec![Container::default()] };
+        let texts = Self { all: Vec::new(), containers: vec![Container::default()], floats: Vec::new() };
         let mut parser = Parser { texts, input: Input(body), len: body.len() };
         parser.value(Place::default()).map(|()| parser.texts)
     }
@@ -158,10 +162,24 @@ impl<'a> Texts<'a> {
 
     /// From the whole value inwards.
     pub(super) fn keys_around(&self, text: &Text<'_>) -> Vec<&'a str> {
-        let keys = std::iter::successors(text.key, |key| self.all[*key].key);
+        self.keys_to(text.key)
+    }
+
+    fn keys_to(&self, key: Option<usize>) -> Vec<&'a str> {
+        let keys = std::iter::successors(key, |key| self.all[*key].key);
         let mut keys: Vec<_> = keys.map(|key| self.all[key].text).collect();
         keys.reverse();
         keys
+    }
+
+    /// Returns the keys around each float that a later body has only with the precision of an `f32`.
+    pub(super) fn rounded_in(&self, later: &Texts<'_>) -> impl Iterator<Item = Vec<&'a str>> {
+        let kept: HashSet<_> = later.floats.iter().map(|(number, place)| (place.path, number.to_bits())).collect();
+        let is_rounded = move |(number, place): &&(f64, Place)| {
+            let is_kept = |number: f64| kept.contains(&(place.path, number.to_bits()));
+            !number.is_nan() && !is_kept(*number) && is_kept((*number as f32).into())
+        };
+        self.floats.iter().filter(is_rounded).map(|(_, place)| self.keys_to(place.key))
     }
 
     pub(super) fn census(&self) -> Census {
@@ -174,8 +192,8 @@ impl<'a> Texts<'a> {
     ///
     /// Two variants may have a field of one name, which the reader knows in only one of them. So a text counts together with the
     /// unchanged texts of the containers around it, which include each tag.
-    pub(super) fn vanished_in(&self, later: &Self) -> Vec<Vanished<'_, 'a>> {
-        let [before, after] = [self, later].map(|texts| counts(texts.all.iter().map(Text::id)));
+    pub(super) fn vanished_in(&self, later: &Texts<'_>) -> Vec<Vanished<'_, 'a>> {
+        let [before, after] = [&self.all[..], &later.all].map(|texts| counts(texts.iter().map(Text::id)));
         let is_unchanged = |text: &Text<'_>| before.get(&text.id()) == after.get(&text.id());
         let has_grown = |text: &&Text<'_>| before.get(&text.id()) < after.get(&text.id());
         let grown: HashSet<_> = later.all.iter().filter(has_grown).map(|text| (text.path, text.is_key)).collect();

@@ -1,5 +1,8 @@
 //! Compares the versions of two messages.
 
+use std::collections::{BTreeSet, HashSet};
+use std::ops::RangeInclusive;
+
 use super::{Planner, Tail, refuse};
 use crate::codec::path::label;
 use crate::codec::shape::notes::{Note, Presence, Unseen};
@@ -57,7 +60,15 @@ impl Planner<'_> {
         } else if sent.version < own.version && own.oldest <= sent.version {
             // The migrations of a reader in another program are unknown, and assumed to work.
             let Some(upgrade) = self.upgrades.get(&to) else { return Ok(Op::Copy(from)) };
-            let content = match upgrade.previous.iter().find(|(version, _)| *version <= sent.version) {
+            let previous = upgrade.previous.iter().find(|(version, _)| *version <= sent.version);
+            if let Some((version, previous)) = previous {
+                let hidden: Vec<_> = upgrade.unseen[version].iter().collect();
+                let remedy = "its `previous` type needs the earlier version of that value too";
+                if let Some(reason) = self.other_hidden_version(from, content, *previous, &hidden, remedy)? {
+                    return Ok(Op::Named(name, self.add(refuse("", reason))));
+                }
+            }
+            let content = match previous {
                 Some(&(version, previous)) if version == sent.version => self.op(content, previous, Tail::Closed),
                 Some(&(_, previous)) => self.op(content, previous, Tail::OfMessage),
                 None => self.add(Op::Copy(content)),
@@ -71,7 +82,9 @@ impl Planner<'_> {
                 if sent.version > own.version { "update the reader first" } else { "give its type a `previous` one" };
             refusal = Some(format!("expected version {}, found {}; {remedy}", own.version, sent.version));
         }
-        let content = match refusal.or(self.other_unseen_version(from, to)?) {
+        let remedy = "serde hides that value from its conversion, so raise the version of the type around it too";
+        let hidden = self.other_hidden_version(from, content, own_content, &unseen(reader, to), remedy)?;
+        let content = match refusal.or(hidden) {
             Some(reason) => self.add(refuse("", reason)),
             None => self.op(content, own_content, tail),
         };
@@ -101,31 +114,78 @@ impl Planner<'_> {
         Ok(if let ([(version, _)], false) = (&fitting[..], has_required(content)) { Some(*version) } else { None })
     }
 
-    /// Returns the reason for a refusal if two messages contain different versions of a type that no operation reaches.
-    fn other_unseen_version(&mut self, from: PartId, to: PartId) -> Result<Option<String>, CodecError> {
-        let own = unseen(self.reader, to);
-        if own.is_empty() {
+    /// Returns the reason for a refusal if two messages contain different versions of a type that no operation reaches. `own`
+    /// has those of the reader, and `remedy` is for a reader with the later version.
+    fn other_hidden_version(
+        &mut self,
+        from: PartId,
+        content: PartId,
+        own_content: PartId,
+        own: &[&Unseen],
+        remedy: &str,
+    ) -> Result<Option<String>, CodecError> {
+        let Self { writer, reader, .. } = *self;
+        let sent = unseen(writer, from);
+        self.work(sent.len() * (1 + own.len()))?;
+        let differing = sent.iter().find_map(|sent| {
+            let mut same_tag = own.iter().filter(|own| own.tag == sent.tag);
+            let expected = same_tag.clone().max()?;
+            (!same_tag.any(|own| overlap(&range(own), &range(sent)))).then_some((expected, sent))
+        });
+        if let Some((Unseen { tag, version, .. }, Unseen { version: found, .. })) = differing {
+            let remedy = if found > version { "update the reader first" } else { remedy };
+            return Ok(Some(format!("expected version {version} of `{tag}` within it, found {found}; {remedy}")));
+        }
+        // Only one of them is a buffer of serde. The parts of the other have no tags, so the numbers alone are compared.
+        let is_buffered = writer.has(content, Note::Any);
+        if is_buffered == reader.has(own_content, Note::Any) || (if is_buffered { &sent[..] } else { own }).is_empty() {
             return Ok(None);
         }
-        self.work(self.writer.notes_of(from).count() * own.len())?;
-        let is_readable = |one: &Unseen, other: &Unseen| {
-            one.readable_since.max(other.readable_since) <= one.version.min(other.version)
-        };
-        Ok(unseen(self.writer, from).into_iter().find_map(|sent| {
-            let mut same_tag = own.iter().filter(|own| own.tag == sent.tag);
-            let expected = same_tag.clone().next_back()?;
-            (!same_tag.any(|own| is_readable(own, sent))).then(|| {
-                let remedy = match sent.version > expected.version {
-                    true => "update the reader first",
-                    false => {
-                        "serde hides that value from its conversion, so raise the version of the type around it too"
-                    }
-                };
-                format!(
-                    "expected version {} of `{}` within it, found {}; {remedy}",
-                    expected.version, expected.tag, sent.version
-                )
-            })
+        let sent = self.versions_within(writer, content, &sent)?;
+        let mut own = self.versions_within(reader, own_content, own)?;
+        self.work(sent.len() * own.len())?;
+        let mut unpaired = None;
+        for sent in sent {
+            match own.iter().position(|own| overlap(own, &sent)) {
+                Some(at) => drop(own.remove(at)),
+                None => unpaired = Some(sent),
+            }
+        }
+        Ok(unpaired.zip(own.pop()).map(|(sent, own)| {
+            let remedy = if sent.end() > own.end() { "update the reader first" } else { remedy };
+            format!("expected version {} of a type within it, found {}; {remedy}", own.end(), sent.end())
         }))
     }
+
+    /// Returns the readable versions of each message within a part, in ascending order.
+    fn versions_within(
+        &mut self,
+        shape: &Shape,
+        part: PartId,
+        hidden: &[&Unseen],
+    ) -> Result<Vec<RangeInclusive<u32>>, CodecError> {
+        let mut hidden: BTreeSet<_> = hidden.iter().copied().collect();
+        let mut versions = Vec::new();
+        let mut visited = HashSet::from([part]);
+        let mut open = vec![part];
+        while let Some(part) = open.pop() {
+            self.work(8 + shape.parts[part].children().count() + shape.notes_of(part).count())?;
+            if let Part::Message { versions: Versions { readable_since, version, .. }, .. } = shape.parts[part] {
+                versions.push(readable_since..=version);
+                hidden.extend(unseen(shape, part));
+            }
+            open.extend(shape.parts[part].children().filter(|child| visited.insert(*child)));
+        }
+        versions.extend(hidden.into_iter().map(range));
+        versions.sort_by_key(|range| *range.end());
+        Ok(versions)
+    }
+}
+
+fn range(unseen: &Unseen) -> RangeInclusive<u32> {
+    unseen.readable_since..=unseen.version
+}
+
+fn overlap(one: &RangeInclusive<u32>, other: &RangeInclusive<u32>) -> bool {
+    one.start().max(other.start()) <= one.end().min(other.end())
 }
