@@ -13,7 +13,7 @@ use std::io::{BufRead, BufReader};
 use std::process::{Child, Command, Stdio};
 use std::time::Instant;
 
-use distribute::rpc::{RequestStream, StreamSender};
+use distribute::rpc::{RequestStream, StreamResult, StreamSender};
 use distribute::{Address, Bytes, Cookie, Node, NodeName};
 use measure::figures::{median, peak_mib};
 use tokio::io::{AsyncReadExt, AsyncWrite, AsyncWriteExt, copy, sink};
@@ -25,9 +25,9 @@ const CASES: [&str; 4] = ["messages", "chunks", "upload", "download"];
 #[distribute::service]
 trait Far {
     async fn upload(&self, bytes: RequestStream<Bytes>) -> u64;
-    async fn download(&self, bytes: StreamSender<Bytes>);
+    async fn download(&self, bytes: StreamSender<Bytes>) -> StreamResult;
     /// Sends the address of a mailbox, and ends when that has received all bytes.
-    async fn mailbox(&self, copies: bool, address: StreamSender<Address<Bytes>>);
+    async fn mailbox(&self, copies: bool, address: StreamSender<Address<Bytes>>) -> StreamResult;
     async fn peak_mib(&self) -> f64;
 }
 
@@ -38,11 +38,12 @@ impl Far for Server {
         copy(&mut bytes.into_reader(), &mut sink()).await.unwrap()
     }
 
-    async fn download(&self, bytes: StreamSender<Bytes>) {
+    async fn download(&self, bytes: StreamSender<Bytes>) -> StreamResult {
         write_all(bytes.into_writer()).await;
+        Ok(())
     }
 
-    async fn mailbox(&self, copies: bool, mut address: StreamSender<Address<Bytes>>) {
+    async fn mailbox(&self, copies: bool, mut address: StreamSender<Address<Bytes>>) -> StreamResult {
         let mut mailbox = self.0.mailbox();
         address.send(mailbox.address()).await.unwrap();
         for _ in 0..SIZE / MIB {
@@ -51,6 +52,7 @@ impl Far for Server {
                 copy(&mut &body[..], &mut sink()).await.unwrap();
             }
         }
+        Ok(())
     }
 
     async fn peak_mib(&self) -> f64 {

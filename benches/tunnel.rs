@@ -69,6 +69,7 @@ async fn serve(builder: NodeBuilder) {
     node.handle(SUSPICIONS, move |()| std::future::ready(suspicions(&observed))).unwrap();
     node.handle_stream(DOWNLOAD, |(), mut chunks| async move {
         while chunks.send(Bytes::from_static(&PAYLOAD[..CHUNK_SIZE])).await.is_ok() {}
+        Ok(())
     })
     .unwrap();
     node.ready().await.unwrap();

@@ -18,8 +18,6 @@ x-environment: &environment
   DISTRIBUTE_BOOTSTRAP_EXPECT: "2"
   VOTERS: shop@node1,shop@node2,shop@node3
   VOTE_DIR: /var/lib/gateway
-  # Remove this line after the first start. A node that has lost its volume then does not start.
-  NEW_VOTER: "true"
 
 # The first node creates the file with the cookie in the volume `cluster`. Each node has its own volume for its votes.
 services:

@@ -1,10 +1,8 @@
 # Three nodes in Kubernetes. Replace the image, create a secret with the cookie, and apply this file:
 #
 #   kubectl create secret generic gateway --from-file=cookie=cluster.cookie
-#   kubectl create configmap gateway-first-start --from-literal=NEW_VOTER=true
 #   kubectl apply --filename deploy/kubernetes.yaml
 #   kubectl rollout status statefulset/gateway
-#   kubectl delete configmap gateway-first-start
 ---
 # The DNS name through which the nodes find each other. It also gives each pod a DNS name of its own.
 apiVersion: v1
@@ -110,13 +108,6 @@ spec:
               value: "1"
             - name: VOTE_DIR
               value: /var/lib/gateway
-            # Without this config map, a voter whose volume is empty does not start.
-            - name: NEW_VOTER
-              valueFrom:
-                configMapKeyRef:
-                  name: gateway-first-start
-                  key: NEW_VOTER
-                  optional: true
             # Memory that other nodes can fill. The limit of the container must also cover the application.
             - name: DISTRIBUTE_MEMORY_BUDGET_MIB
               value: "256"

@@ -48,11 +48,9 @@ wait_for_cluster() {
     for pod in "${!pid[@]}"; do within 60 "$pod serves requests" get "$pod" /prices/tea; done
 }
 
-first_start=yes
 for pod in "${pods[@]}"; do start_pod "$pod"; done
 update_dns
 wait_for_cluster 1
-first_start=
 [ -z "$pod_without_ipv6" ] || said "$pod_without_ipv6" "address=0.0.0.0:8080" || fail "$pod_without_ipv6 has IPv6"
 say "IPv$2: the pods have elected $leader in term $term."
 

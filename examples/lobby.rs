@@ -91,10 +91,8 @@ impl Lobby for Server {
 async fn open_room(node: &Node, room: &str) -> Result<Address<RoomMessage>, Error> {
     node.ready().await?;
     let name = ROOMS.name(room)?;
-    let own_name = name.clone();
     // If a partition leads to two rooms with this name, the newer one stops afterwards.
-    let spawn = node.spawn(Room::default());
-    match spawn.register_with(move |node, mailbox| node.registry().register(own_name, mailbox).close_on_loss()).await {
+    match node.spawn(Room::default()).named(name.clone()).await {
         Ok(actor) => {
             println!("opened the room {room}");
             Ok(actor.address().clone())

@@ -44,7 +44,7 @@ impl Desk {
         let mailbox = node.mailbox();
         let closes = name.name() == LEDGER.name();
         let register = node.registry().register(name, &mailbox);
-        let register = if closes { register.close_on_loss() } else { register };
+        let register = if closes { register } else { register.keep_open_on_loss() };
         Ok(Self { registration: register.await?, mailbox })
     }
 

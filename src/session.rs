@@ -18,6 +18,7 @@ pub(crate) mod blocked;
 pub(crate) mod budgets;
 pub(crate) mod calls;
 mod control_frames;
+pub(crate) mod destinations;
 pub(crate) mod fates;
 pub(crate) mod handlers;
 pub(crate) mod inbox;
@@ -53,6 +54,7 @@ use crate::session::calls::outgoing::RequestError;
 use crate::session::calls::queue::{CallQueue, Undeclared};
 use crate::session::calls::readers::Readers;
 use crate::session::calls::{Calls, SessionCalls};
+use crate::session::destinations::SentTo;
 use crate::session::inbox::{Gap, Inbox};
 use crate::session::lane::{Direction, Lane, Large, LargeFrame, Take};
 use crate::session::mailbox_calls::MailboxCalls;
@@ -66,7 +68,7 @@ use crate::transport::Connection;
 use crate::util::budget::MemoryShare;
 use crate::util::sync::lock;
 use crate::wire::directory::DirectoryFrame;
-use crate::wire::{CallStatus, CloseCode, DecodeFailure, MAX_OVERHEAD, NodeFlags, Purpose, Schema};
+use crate::wire::{CallStatus, CloseCode, DecodeFailure, Explanation, MAX_OVERHEAD, NodeFlags, Purpose, Schema};
 
 /// Upper bound for the memory of a schema or method that a peer declares, without its names and shapes, in bytes.
 const DECLARATION_COST: usize = 256;
@@ -142,6 +144,7 @@ pub(crate) struct Session {
     pub(crate) direct_error: Mutex<Option<ConnectError>>,
     /// Set if the session has ended with a possible loss of messages. Mailboxes keep it longer than the session.
     pub(crate) is_lost: Arc<AtomicBool>,
+    pub(crate) sent_to: Mutex<SentTo>,
     /// Set from a pause of this process until the peer has responded.
     pub(crate) may_be_lost: AtomicBool,
     /// Held by the call that pings the peer after a pause.
@@ -199,6 +202,8 @@ struct Sending {
     connection: Option<Arc<dyn SessionConnection>>,
     /// Whether a connection was requested since the last one.
     is_requested: bool,
+    /// Whether the peer has read all data of the last connection, and no other one has followed.
+    is_idle: bool,
 }
 
 impl Sending {
@@ -235,6 +240,7 @@ impl Session {
             peer_flags: peer.flags,
             is_hidden: peer.purpose == Purpose::Hidden,
             is_lost: Arc::default(),
+            sent_to: Mutex::default(),
             may_be_lost: AtomicBool::new(false),
             pause_turn: tokio::sync::Mutex::default(),
             direct_error: Mutex::default(),
@@ -250,7 +256,7 @@ impl Session {
             sends_waiting: outbox.blocked_count(),
             broadcasts_waiting: AtomicUsize::new(0),
             held_bytes: outbox.held_bytes(),
-            sending: Mutex::new(Sending { outbox, calls, connection: None, is_requested: false }),
+            sending: Mutex::new(Sending { outbox, calls, connection: None, is_requested: false, is_idle: false }),
             inbox: Mutex::new(Inbox::new(id, config, limits)),
             watching: Notify::new(),
             calls: SessionCalls::new(config, limits, &blocked_meter),
@@ -382,6 +388,7 @@ impl Session {
         }
         let old = sending.connection.replace(connection.clone());
         sending.is_requested = false;
+        sending.is_idle = false;
         sending.outbox.set_connected(true);
         sending.outbox.woken.clear();
         sending
@@ -457,6 +464,7 @@ impl Session {
         let mut sending = lock(&self.sending);
         sending.outbox.shrink();
         sending.calls.shrink();
+        sending.is_idle = sending.connection.is_none();
         // A connection requested while the last one was closing may have failed, so allow a new request.
         sending.is_requested = false;
         self.unlock(sending);
@@ -487,19 +495,31 @@ impl Session {
         (downs, mailboxes)
     }
 
+    /// Returns whether messages may be lost on their way if the session ends now.
+    pub(crate) fn may_lose_sent(&self, reason: DisconnectReason) -> bool {
+        !reason.is_orderly() && !lock(&self.sending).is_idle
+    }
+
     /// Ends the sending side, after the receiving side. Blocked sends fail. [`end_calls`](Self::end_calls) must follow.
     pub(crate) fn end_messages(&self, reason: DisconnectReason) -> Leftover {
         let mut sending = lock(&self.sending);
         sending.connection = None;
-        sending.outbox.end(reason)
+        let has_calls = sending.calls.filled().next().is_some();
+        let mut leftover = sending.outbox.end(reason);
+        leftover.has_dropped |= has_calls;
+        leftover
     }
 
     /// Fails the pending calls.
-    pub(crate) fn end_calls(&self) {
+    pub(crate) fn end_calls(&self, reason: DisconnectReason) {
         let (unsent, _large_frames) = lock(&self.sending).calls.end();
         let is_drained = self.is_drained.load(Ordering::Acquire);
-        self.calls.end(&unsent, || {
-            if is_drained { CallEnd::Status(CallStatus::ShuttingDown) } else { CallEnd::SessionEnded }
+        self.calls.end(&unsent, |has_stream| match (is_drained, reason) {
+            (true, _) => CallEnd::Status(CallStatus::ShuttingDown),
+            (false, DisconnectReason::Left) if has_stream => {
+                CallEnd::Explained(Explanation::stopped("its handler has not finished in time"))
+            }
+            (false, _) => CallEnd::SessionEnded,
         });
     }
 

@@ -11,6 +11,7 @@ pub(crate) mod elections;
 pub(crate) mod guests;
 pub(crate) mod latencies;
 pub(crate) mod lifecycle;
+pub(crate) mod losses;
 pub(crate) mod mailboxes;
 pub(crate) mod method_stats;
 pub(crate) mod methods;
@@ -29,8 +30,10 @@ pub(crate) mod type_faults;
 
 use std::net::SocketAddr;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::pin::Pin;
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, PoisonError, RwLock, Weak};
+use std::time::Duration;
 
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, mpsc, oneshot};
@@ -38,6 +41,7 @@ use tokio::time::Instant;
 
 pub(crate) use self::decoding::{decoding_node, raise_decoded, sending_node, with_decoding_node};
 use crate::config::{Config, Limits};
+use crate::error::SendError;
 use crate::event_log::{EventLog, PacketCounters};
 use crate::id::{ClusterName, MailboxId, NodeId};
 use crate::proto::balance::Balancer;
@@ -118,6 +122,7 @@ pub(crate) struct Shared {
 
     // Messages and calls.
     pub(crate) mailboxes: Mailboxes,
+    pub(crate) losses: losses::Losses,
     /// Each broadcast that waits for space has a clone.
     pub(crate) waiting_broadcasts: Arc<()>,
     pub(crate) on_undecodable: Mutex<Option<UndecodableHook>>,
@@ -262,6 +267,25 @@ impl Shared {
         (!self.is_known_closed(&owner)).then_some(owner)
     }
 
+    /// Returns whether this node may not know all members of a group yet. The groups of a gate or guest are local.
+    #[inline]
+    pub(crate) fn lacks_groups(&self) -> bool {
+        !self.names.has_synced() && !self.config.role.is_restricted()
+    }
+
+    /// Waits while this node [lacks groups](Self::lacks_groups). The future is boxed, because few operations need it.
+    pub(crate) fn groups_known(&self, limit: Duration) -> Pin<Box<impl Future<Output = Result<(), SendError>>>> {
+        Box::pin(async move {
+            tokio::select! {
+                biased;
+                () = self.closing() => Err(SendError::Shutdown),
+                ready = self.names.wait_ready() => ready.map_err(|_| SendError::Shutdown),
+                () = std::future::ready(()), if limit.is_zero() => Err(SendError::NotReady),
+                () = self.in_runtime(|| tokio::time::sleep(limit)) => Err(SendError::NotReady),
+            }
+        })
+    }
+
     /// Returns the members of a group among which a call selects. See [`is_finishing_work`](Self::is_finishing_work).
     pub(crate) fn callees_in(&self, scope: &str, group: &str) -> Option<Arc<GroupSnapshot>> {
         match self.groups.view(scope, group) {
@@ -285,6 +309,15 @@ impl Shared {
             inbox.close();
         }
         self.close_mailbox(serial, CloseCause::Closed);
+    }
+
+    /// Lets sends to a mailbox fail. Unlike a closed one, it keeps its names, and its monitors wait.
+    pub(crate) fn refuse_messages(&self, serial: u64) {
+        let senders = self.mailboxes.refuse(serial);
+        self.groups.leave_all(serial, |change| self.command(DirectoryCommand::Input(change)));
+        for session in &senders {
+            session.messages().close_mailbox(serial);
+        }
     }
 
     /// Sends a command to the node task and waits for the response. Returns `None` if the node stops first.

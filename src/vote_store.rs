@@ -45,8 +45,6 @@ pub(crate) struct VoteDir {
     path: PathBuf,
     cluster: ClusterName,
     node: NodeName,
-    /// Whether the user has declared that the directory is not new.
-    is_existing: bool,
     _lock: Lock,
 }
 
@@ -81,33 +79,23 @@ fn is_used(path: &Path) -> Result<bool, ElectionError> {
     Ok(false)
 }
 
-fn check_used(path: &Path) -> Result<(), ElectionError> {
-    if is_used(path)? { Ok(()) } else { Err(ElectionError::VoteDirEmpty(path.to_owned())) }
-}
-
 impl VoteDir {
-    /// Opens a directory that a node has used before. Otherwise nothing is created, so the next attempt fails too.
-    pub(crate) fn open_existing(path: &Path, cluster: ClusterName, node: NodeName) -> Result<Self, ElectionError> {
-        check_used(path)?;
-        Ok(Self { is_existing: true, ..Self::open(path, cluster, node)? })
-    }
-
-    /// Fails if the volume of an existing directory was unmounted or emptied after the start.
+    /// Fails if the volume was unmounted or emptied after the start. It might return with outdated votes.
     fn check_mounted(&self) -> Result<(), ElectionError> {
-        if self.is_existing { check_used(&self.path) } else { Ok(()) }
+        if is_used(&self.path)? { Ok(()) } else { Err(ElectionError::VoteDirEmpty(self.path.clone())) }
     }
 
     /// Opens the directory, which must exist: a missing one may be a volume that is not mounted.
     pub(crate) fn open(path: &Path, cluster: ClusterName, node: NodeName) -> Result<Self, ElectionError> {
         if is_used(path) == Ok(false) {
             let path = path.display();
-            tracing::warn!(target: "distribute::election", %path, "vote directory is empty; node starts as a new voter");
+            tracing::warn!(target: "distribute::election", %path, "vote directory is empty; node recovers its votes from the other voters");
         }
         let lock = path.join(LOCK);
         let opened = OpenOptions::new().create(true).truncate(false).write(true).open(&lock);
         let file = opened.map_err(|error| invalid(&lock, error))?;
         match file.try_lock() {
-            Ok(()) => Ok(Self { path: path.to_owned(), cluster, node, is_existing: false, _lock: Lock(file) }),
+            Ok(()) => Ok(Self { path: path.to_owned(), cluster, node, _lock: Lock(file) }),
             Err(TryLockError::WouldBlock) => Err(ElectionError::VoteDirInUse(path.to_owned())),
             Err(TryLockError::Error(error)) => Err(invalid(&lock, error)),
         }
@@ -122,7 +110,6 @@ impl VoteDir {
 
     /// Returns the latest vote, or `None` if there is none.
     pub(crate) fn load(&self, election: &str) -> Result<Option<Vote>, ElectionError> {
-        self.check_mounted()?;
         let path = self.file(election);
         let size = match fs::metadata(&path) {
             Ok(metadata) => metadata.len(),

@@ -2,7 +2,7 @@
 
 use std::sync::OnceLock;
 
-use distribute::rpc::{RequestStream, StreamSender};
+use distribute::rpc::{RequestStream, StreamResult, StreamSender};
 use distribute::{Address, Bytes, Cookie, Node, NodeName};
 use measure::hosts;
 use tokio::sync::mpsc::{self, UnboundedReceiver};
@@ -17,7 +17,7 @@ const FLOWS: usize = 16;
 #[distribute::service]
 trait Far {
     async fn echo(&self, body: Bytes) -> Bytes;
-    async fn echo_stream(&self, requests: RequestStream<Bytes>, responses: StreamSender<Bytes>);
+    async fn echo_stream(&self, requests: RequestStream<Bytes>, responses: StreamSender<Bytes>) -> StreamResult;
     /// Returns a new mailbox that forwards its messages.
     async fn forward(&self, to: Address<Bytes>) -> Address<Bytes>;
     async fn upload(&self, pieces: RequestStream<Bytes>);
@@ -33,10 +33,15 @@ impl Far for Server {
         body
     }
 
-    async fn echo_stream(&self, mut requests: RequestStream<Bytes>, mut responses: StreamSender<Bytes>) {
+    async fn echo_stream(
+        &self,
+        mut requests: RequestStream<Bytes>,
+        mut responses: StreamSender<Bytes>,
+    ) -> StreamResult {
         while let Some(Ok(body)) = requests.next().await {
             let _ = responses.send(body).await;
         }
+        Ok(())
     }
 
     async fn forward(&self, to: Address<Bytes>) -> Address<Bytes> {

@@ -64,7 +64,11 @@ async fn current_span_is_the_parent_of_calls_streams_entities_and_actors() {
     let cart = Entities::<Cart>::new(&c).get("ann");
     let items = move |(), _: StreamSender<()>| {
         let call = cart.pay();
-        async { assert_eq!(call.await, Ok(Err(()))) }.instrument(debug_span!("only in the log"))
+        async {
+            assert_eq!(call.await, Ok(Err(())));
+            Ok(())
+        }
+        .instrument(debug_span!("only in the log"))
     };
     c.handle_stream(ITEMS, items).unwrap();
     let (node, callee) = (b.clone(), c.id());

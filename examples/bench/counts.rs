@@ -4,7 +4,7 @@ use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use distribute::Message;
-use distribute::rpc::StreamSender;
+use distribute::rpc::{StreamResult, StreamSender};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
@@ -47,14 +47,13 @@ pub(crate) async fn report<T: Message>(
     mut counts: watch::Receiver<Count>,
     mut reports: StreamSender<T>,
     wrap: fn(Count) -> T,
-) {
+) -> StreamResult {
     while counts.changed().await.is_ok() {
         let count = *counts.borrow_and_update();
-        if reports.send(wrap(count)).await.is_err() {
-            return;
-        }
+        reports.send(wrap(count)).await?;
         tokio::time::sleep(REPORT_INTERVAL).await;
     }
+    Ok(())
 }
 
 /// Returns the bytes per second in a span of the receiver's time, or `None` without two arrivals.

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use distribute::node::WeakNode;
-use distribute::rpc::{RequestStream, StreamSender};
+use distribute::rpc::{RequestStream, StreamResult, StreamSender};
 use distribute::{Address, Bytes, CallContext, Message, Node, NodeId};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
@@ -30,12 +30,12 @@ pub(crate) enum MailboxReport {
 #[distribute::service]
 pub(crate) trait Bench {
     /// Sends one value. An accepted run lasts until the caller drops the stream.
-    async fn begin(&self, admission: StreamSender<Admission>);
+    async fn begin(&self, admission: StreamSender<Admission>) -> StreamResult;
     /// Returns nothing outside of a run.
     async fn echo(&self, body: Vec<u8>) -> Vec<u8>;
-    async fn open_mailbox(&self, reports: StreamSender<MailboxReport>);
-    async fn upload(&self, pieces: RequestStream<Bytes>, reports: StreamSender<Count>);
-    async fn download(&self, pieces: StreamSender<Bytes>);
+    async fn open_mailbox(&self, reports: StreamSender<MailboxReport>) -> StreamResult;
+    async fn upload(&self, pieces: RequestStream<Bytes>, reports: StreamSender<Count>) -> StreamResult;
+    async fn download(&self, pieces: StreamSender<Bytes>) -> StreamResult;
     /// Returns the share of the packets to the caller that were lost.
     async fn loss(&self) -> Option<f64>;
 }
@@ -58,13 +58,13 @@ fn caller() -> Option<NodeId> {
 
 impl Waiting {
     /// Does the work for as long as the caller has the run.
-    async fn during_run(&self, work: impl Future<Output = ()>) {
+    async fn during_run(&self, work: impl Future<Output = StreamResult>) -> StreamResult {
         let caller = caller();
         let mut runner = self.runner.subscribe();
         tokio::select! {
             biased;
-            _ = runner.wait_for(|runner| *runner != caller) => {}
-            () = work => {}
+            _ = runner.wait_for(|runner| *runner != caller) => Ok(()),
+            result = work => result,
         }
     }
 }
@@ -81,8 +81,8 @@ impl Drop for Reservation<'_> {
 }
 
 impl Bench for Waiting {
-    async fn begin(&self, mut admission: StreamSender<Admission>) {
-        let Some(caller) = caller() else { return };
+    async fn begin(&self, mut admission: StreamSender<Admission>) -> StreamResult {
+        let Some(caller) = caller() else { return Ok(()) };
         let mut other = None;
         self.runner.send_modify(|runner| match runner {
             Some(runner) => other = Some(runner.clone()),
@@ -90,24 +90,25 @@ impl Bench for Waiting {
         });
         if let Some(other) = other {
             let _ = admission.send(Admission::Busy(other)).await;
-            return;
+            return Ok(());
         }
         let _reservation = Reservation(self);
         (self.log)(format!("{} has begun a run.", caller.name()));
         if admission.send(Admission::Accepted { is_debug_build: cfg!(debug_assertions) }).await.is_ok() {
             tokio::time::sleep(MAX_RUN).await;
-            admission.abort(format!("a run may take at most {MAX_RUN:?}"));
+            return Err(format!("a run may take at most {MAX_RUN:?}").into());
         }
+        Ok(())
     }
 
     async fn echo(&self, body: Vec<u8>) -> Vec<u8> {
         if *self.runner.borrow() == caller() { body } else { Vec::new() }
     }
 
-    async fn open_mailbox(&self, mut reports: StreamSender<MailboxReport>) {
-        let Some(mut mailbox) = self.node.upgrade().map(|node| node.mailbox::<Vec<u8>>()) else { return };
+    async fn open_mailbox(&self, mut reports: StreamSender<MailboxReport>) -> StreamResult {
+        let Some(mut mailbox) = self.node.upgrade().map(|node| node.mailbox::<Vec<u8>>()) else { return Ok(()) };
         self.during_run(async {
-            let _ = reports.send(MailboxReport::Opened(mailbox.address())).await;
+            reports.send(MailboxReport::Opened(mailbox.address())).await?;
             let (latest, counts) = watch::channel(Count::default());
             let count = async move {
                 let mut counter = Counter::start();
@@ -115,12 +116,12 @@ impl Bench for Waiting {
                     counter.add(message.len()).map(|count| latest.send_replace(count));
                 }
             };
-            tokio::join!(count, counts::report(counts, reports, MailboxReport::Counted));
+            tokio::join!(count, counts::report(counts, reports, MailboxReport::Counted)).1
         })
-        .await;
+        .await
     }
 
-    async fn upload(&self, mut pieces: RequestStream<Bytes>, reports: StreamSender<Count>) {
+    async fn upload(&self, mut pieces: RequestStream<Bytes>, reports: StreamSender<Count>) -> StreamResult {
         let (latest, counts) = watch::channel(Count::default());
         let count = async move {
             let mut counter = Counter::start();
@@ -128,15 +129,17 @@ impl Bench for Waiting {
                 counter.add(piece.len()).map(|count| latest.send_replace(count));
             }
         };
-        self.during_run(async {
-            tokio::join!(count, counts::report(counts, reports, |count| count));
-        })
-        .await;
+        self.during_run(async { tokio::join!(count, counts::report(counts, reports, |count| count)).1 }).await
     }
 
-    async fn download(&self, mut pieces: StreamSender<Bytes>) {
+    async fn download(&self, mut pieces: StreamSender<Bytes>) -> StreamResult {
         let piece = Bytes::from(vec![7; PIECE]);
-        self.during_run(async { while pieces.send(piece.clone()).await.is_ok() {} }).await;
+        self.during_run(async {
+            loop {
+                pieces.send(piece.clone()).await?;
+            }
+        })
+        .await
     }
 
     async fn loss(&self) -> Option<f64> {

@@ -85,9 +85,8 @@ impl Publishers {
             open.max_message_size = open.max_message_size.min(max_message_size);
             async move {
                 let source = lock(&publishers.sources).get(&(open.feed.clone(), open.publisher)).cloned();
-                if let (Some(node), Some(source)) = (node, source) {
-                    call::serve(&node, &source, &publishers.patterns_size, open, requests, responses).await;
-                }
+                let (Some(node), Some(source)) = (node, source) else { return Ok(()) };
+                call::serve(&node, &source, &publishers.patterns_size, open, requests, responses).await
             }
         })?;
         serve_until_drained(&follow);

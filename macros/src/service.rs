@@ -102,14 +102,17 @@ fn method((function, is_idempotent): &(TraitItemFn, bool)) -> Result<Method<'_>>
         }
     }
     let mut arguments = signature::arguments(signature)?;
-    signature::check_sent(&signature::output(signature))?;
     let item = arguments.last().and_then(|last| signature::parameter_of(&last.ty, "StreamSender")).cloned();
     let response = match &item {
-        None => signature::output(signature),
+        None => {
+            signature::check_sent(&signature::output(signature))?;
+            signature::output(signature)
+        }
         Some(item) => {
-            if !matches!(signature.output, ReturnType::Default) {
-                let message = "a streaming method returns nothing: send the last value through the `StreamSender`";
-                return Err(Error::new_spanned(&signature.output, message));
+            if matches!(signature.output, ReturnType::Default) {
+                let message = "a streaming method returns whether its stream is complete: add \
+                               `-> distribute::rpc::StreamResult`, and end it with `Ok(())`";
+                return Err(Error::new_spanned(signature, message));
             }
             signature::check_sent(item)?;
             arguments.pop();
@@ -286,13 +289,14 @@ fn server(service: &ItemTrait, methods: &[Method<'_>], krate: &Path) -> TokenStr
         let streams = [method.request_item.as_ref().map(|_| &requests), method.is_streaming.then_some(&responses)];
         let streams: Vec<_> = streams.into_iter().flatten().collect();
         let arguments = arguments.chain(streams.iter().copied());
+        let convert = method.is_streaming.then(|| quote!(.map_err(::core::convert::Into::into)));
         quote! {
             #(#cfgs)*
             methods.#add(#client::#constant, #coder {
                 let #service = ::std::sync::Arc::clone(&self.0);
                 move |#names #(, #streams)*| {
                     let #service = ::std::sync::Arc::clone(&#service);
-                    async move { <T as #name>::#function(&*#service, #(#arguments),*).await }
+                    async move { <T as #name>::#function(&*#service, #(#arguments),*).await #convert }
                 }
             });
         }

@@ -112,6 +112,9 @@ pub trait Actor: Send + Sized + 'static {
     /// node. Also called before a restart. Does nothing by default. At a [shutdown](crate::Node::shutdown), it can still use
     /// entities, queues, feeds and other nodes. An earlier [drain](crate::Node::drain) has ended the publishers.
     ///
+    /// Unless the actor restarts, it has left its groups by then, and sends and calls to it fail with the effect `NotDone`. It keeps
+    /// its name until the hook has returned, except at a drain or shutdown.
+    ///
     /// It is not called after a panic, after [`ActorRef::kill`] or when the runtime shuts down. Use a [`Resource`] for
     /// cleanup that must always run.
     fn stopping(&mut self, context: &ActorContext<Self::Message>) -> impl Future<Output = ()> + Send {

@@ -222,9 +222,16 @@ impl Voters {
 /// A voter writes its vote to [`NodeBuilder::vote_dir`](crate::node::NodeBuilder::vote_dir) before it sends it. If the
 /// write fails, the voter does not vote, reports the error in the log and in [`stats`](Self::stats), and tries again.
 ///
-/// If a voter has lost its directory for good, do not restore it from a backup, because a voter that has forgotten a
-/// vote could elect a second leader. [Remove the voter](Voters#changing-the-voters) from the list instead. When the
-/// other voters have a leader of that version, add it again as a new voter, with an empty directory.
+/// A voter without a stored vote may be new, or may have lost its directory. Before it votes, it takes the highest term of all
+/// other voters, and waits for one lease. If one of them is silent while no leader is heard, or if a majority has no votes, it
+/// takes the time of its start as its term instead, in microseconds since 1970. So the terms of a new election are large numbers.
+///
+/// If a majority or all of the votes are lost, only the clock keeps tokens from going back. They do go back if the clocks of the new
+/// voters are behind the latest start of an earlier voter. A [`Fence`](crate::election::Fence) then rejects the new leader. Increase
+/// the [version](Voters#changing-the-voters) to recover, because it ranks above the term.
+///
+/// A voter cannot notice that its votes are outdated. Do not restore a directory from a backup, and do not return to a directory
+/// after a start with another one. Empty it instead.
 #[derive(Clone)]
 #[doc(alias = "raft")]
 #[doc(alias = "lease")]

@@ -58,8 +58,9 @@ typed_name!(Topic<T>, MAX_TOPIC_LEN);
 
 /// Publishes values to all live nodes. Cheap to clone.
 ///
-/// Use gossip for small values that change rarely and may arrive late or not at all: a changed price, a cache
-/// invalidation, a load level. Publications spread from node to node with the gossip of membership, within some gossip
+/// Use gossip for small values that change rarely and may arrive late or not at all: a load level, or another
+/// hint that its sender repeats. No receiver learns of a value that the network has lost, so use a feed to invalidate a cache.
+/// Publications spread from node to node with the gossip of membership, within some gossip
 /// intervals.
 ///
 /// Delivery is best effort. Each live node receives a publication at most once, and almost always once. Nodes that join
@@ -155,8 +156,9 @@ pub struct Publication<T> {
     pub from: NodeId,
     /// Published value.
     pub value: T,
-    /// Number of publications of this topic that were dropped immediately before this one, because the subscriber was
-    /// too slow or could not decode them. If it is above zero, rebuild any state that is derived from all publications.
+    /// Number of publications of this topic that have reached this node since the previous one, and that this subscriber was
+    /// too slow for or could not decode. Those that have never reached this node are not counted, so zero does not prove that
+    /// nothing is missing.
     #[doc(alias = "lagged")]
     pub missed: u64,
 }

@@ -21,6 +21,7 @@ use crate::id::{MailboxId, NodeId};
 use crate::names::Group;
 use crate::proto::balance::zone::ByZone;
 use crate::proto::balance::{Balancer, Kind, MethodKey, Standing, pick_map};
+use crate::session::destinations::Destination;
 use crate::shared::Shared;
 use crate::shared::commands::DirectoryCommand;
 use crate::util::sync::lock;
@@ -226,7 +227,11 @@ impl Groups {
             Pick::Nearest => any(view.members_on(&self.shared.id()))
                 .or_else(|| Some(self.nearest(&view, &tag)?.mailbox_id.clone()))?,
         };
-        Some(Address::bound(member, &self.shared))
+        Some(Address::bound(member, &self.shared).found_by(Some(self.destination(group.name()))))
+    }
+
+    pub(crate) fn destination(&self, group: &str) -> Destination {
+        Destination::group(&self.scope, group)
     }
 
     /// Returns the less loaded of two random members. Members in `excluded` are left out.

@@ -28,7 +28,7 @@ pub use self::server::context::CallContext;
 pub use self::server::request_stream::RequestStream;
 pub use self::server::service::{Serve, Service};
 pub use self::server::service_handle::ServiceHandle;
-pub use self::server::stream_sender::StreamSender;
+pub use self::server::stream_sender::{StreamResult, StreamSender};
 use crate::api::message::types::Message;
 use crate::api::node::handle::Node;
 use crate::config::LONGEST;

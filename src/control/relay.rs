@@ -2,6 +2,7 @@
 //! connections of tunnels are kept with them, because changes of trust apply to both in the same way.
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -93,6 +94,17 @@ impl NodeTask {
             if let Some((driver, session)) = entry.driver.as_ref().zip(session) {
                 let is_relayed = driver.connection.is_relayed();
                 driver.set_idle(idle(&self.shared, session, is_relayed, self.node.membership().own_relays()));
+            }
+        }
+    }
+
+    /// Replaces the connection to a relay that has restarted or moved. Nothing else would end it before its idle timeout.
+    pub(super) fn on_relay_found(&self, peer: &NodeId, address: SocketAddr) {
+        for open in self.relays.open.values().filter(|open| open.is_own && open.peer.name() == peer.name()) {
+            let known = open.connection.address();
+            if open.peer != *peer || known.is_ipv4() == address.is_ipv4() && known != address {
+                tracing::debug!(target: target::CONNECTION, relay = %peer, %address, "relay has restarted or moved");
+                open.connection.close(CloseCode::IDLE, b"");
             }
         }
     }

@@ -207,6 +207,7 @@ impl NodeTask {
         }
         let name = session.peer.name().clone();
         if !is_virtual(driver.connection.address().ip()) {
+            self.on_relay_found(&session.peer, driver.connection.address());
             self.admission.on_connected(&name, driver.connection.address().ip());
             if !session.peer_flags.not_dialable {
                 self.shared.set_last_address(&name, driver.connection.address());

@@ -110,6 +110,7 @@ impl Shared {
 
     /// Skips all phases before the last one.
     pub(crate) fn stop_now(&self) {
+        self.lifecycle.list_as_stopping();
         self.lifecycle.enter(Phase::Drained, now());
         self.command(Command::Stop { by: now() + self.config.shutdown_timeout, step_timeout: CLOSING_STEP });
     }

@@ -32,6 +32,7 @@ use crate::proto::sessions;
 use crate::session::traffic::CallCounters;
 use crate::shared::addresses::KnownAddresses;
 use crate::shared::dials::DialQueues;
+use crate::shared::losses::Losses;
 use crate::shared::mailboxes::{Mailboxes, UndecodableHook};
 use crate::shared::methods::Methods;
 use crate::shared::monitors::PendingMonitors;
@@ -182,7 +183,8 @@ pub(crate) fn start(start: NodeParts) -> Arc<Shared> {
         lifecycle: Arc::default(),
         stalls: Mutex::default(),
         impediments: Arc::default(),
-        wakefulness: Wakefulness::new(now()),
+        wakefulness: Wakefulness::new(clock),
+        losses: Losses::default(),
         unreached: Mutex::default(),
         unsupported: Mutex::default(),
         supervisors: Supervisors::default(),

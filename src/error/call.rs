@@ -152,7 +152,7 @@ pub enum CallError {
         /// The type of the response and the cause.
         reason: String,
     },
-    /// A stream of the call broke off: its sender aborted it or did not finish it, or the handler could not decode a
+    /// A stream of the call broke off: its handler returned an error or did not finish it, or the handler could not decode a
     /// streamed request. Effect: `Unknown`.
     #[error("stream of {method:?} broke off: {reason}")]
     #[non_exhaustive]
@@ -160,6 +160,16 @@ pub enum CallError {
         /// Name of the method.
         method: String,
         /// The cause.
+        reason: String,
+    },
+    /// The callee has stopped in order before the end of a stream. Its handler returned an error during the
+    /// [drain](crate::rpc::StreamSender::draining), or did not finish in time. Effect: `Unknown`.
+    #[error("callee has stopped in order before the end of the stream of {method:?}: {reason}")]
+    #[non_exhaustive]
+    Stopped {
+        /// Name of the method.
+        method: String,
+        /// The error of the handler, or another cause.
         reason: String,
     },
     /// A layer above the node, such as the host of an entity, did not run the method. Effect: `NotDone`.
@@ -218,6 +228,7 @@ retryable!(CallError {
         | Self::NoReply
         | Self::Aborted { .. }
         | Self::Forwarded { effect: Effect::Unknown, .. }
+        | Self::Stopped { .. }
         | Self::StreamInterrupted { .. },
     done: Self::BadResponse { .. }
         | Self::ResponseTooLarge

@@ -23,8 +23,8 @@ pub trait Retryable {
     /// Returns whether the failed operation took effect.
     fn effect(&self) -> Effect;
 
-    /// Returns whether a retry would fail for the same reason, for example because the message is too large. The
-    /// default is false.
+    /// Returns whether a retry would fail for the same reason, for example because the message is too large, or
+    /// would hide a loss. The default is false.
     fn is_permanent(&self) -> bool {
         false
     }

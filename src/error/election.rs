@@ -90,11 +90,9 @@ pub enum ElectionError {
     /// This node is shutting down or has stopped.
     #[error("node is shutting down or has stopped")]
     Shutdown,
-    /// No node has used the directory that was passed to `NodeBuilder::existing_vote_dir`. Its volume may not be
-    /// mounted, or may have been replaced.
+    /// The vote directory was emptied or unmounted after the start of the node, which does not vote meanwhile.
     #[error(
-        "vote directory {} is empty, so earlier votes may be lost; mount its volume, or start this node as a new voter \
-         if it has never voted",
+        "vote directory {} has become empty; mount its volume, or restart this node to recover its votes",
         .0.display()
     )]
     VoteDirEmpty(PathBuf),

@@ -10,7 +10,7 @@ use crate::id::{MailboxId, NodeId, NodeName};
 /// [`Effect::NotDone`](crate::Effect::NotDone).
 ///
 /// A successful send does not guarantee delivery. An accepted message may be lost when the session ends. The next send
-/// of the same address then returns [`SendError::SessionEnded`].
+/// to the same destination then returns [`SendError::SessionEnded`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum SendError {
@@ -28,10 +28,19 @@ pub enum SendError {
         /// Reason, if the operation tried to connect.
         source: Option<ConnectError>,
     },
-    /// The session that this address used has ended or is closing, so earlier messages may be lost. This message was
-    /// not sent. Each address returns the error once per session. Its next send waits for a new session.
+    /// A session has ended or is closing, so earlier messages may be lost. This message was not sent, and the next send waits
+    /// for a new session. The error counts as permanent, so that no retry hides it.
+    ///
+    /// Each address that has sent in the session returns the error once. For all other senders of a node together, it occurs
+    /// once for each mailbox, each name, each group that gets casts, and each method and destination of a cast. These senders
+    /// get no error for a session that had no messages on their way, because it was idle or has ended in order.
+    ///
+    /// A node remembers at least the last 32,768 of these destinations. For the older ones, it fails one send to their node.
     #[error("session with {0} ended; earlier messages may be lost")]
     SessionEnded(NodeId),
+    /// This node is not [ready](crate::Node::ready), so it does not know the members of the group.
+    #[error("node does not know the groups of the cluster yet; see `Node::ready`")]
+    NotReady,
     /// The mailbox is closed.
     #[error("mailbox {0} is closed")]
     #[doc(alias = "noproc")]
@@ -100,6 +109,7 @@ pub enum SendError {
 
 retryable!(SendError {
     permanent: Self::TooLarge { .. }
+        | Self::SessionEnded(_)
         | Self::Codec(_)
         | Self::TypeMismatch { .. }
         | Self::StreamClosed

@@ -457,6 +457,7 @@ async fn unread_streaming_calls_are_bounded() {
             while sink.send(vec![0; 1000]).await.is_ok() {
                 counter.fetch_add(1000, Ordering::Relaxed);
             }
+            Ok(())
         }
     });
     let fake = world.member("x@10.0.0.9:4370");

@@ -9,6 +9,7 @@
 //! at which the heartbeat arrived. Each uses its own clock, so the clocks need not show the same time. They must only
 //! run at nearly the same rate: each may deviate from the true rate by the configured drift.
 
+mod blank;
 mod candidate;
 mod fence;
 mod leader;
@@ -23,6 +24,7 @@ use std::hash::{Hash, Hasher};
 use std::sync::Arc;
 use std::time::Duration;
 
+use self::blank::Blank;
 use self::candidate::{PreVoteRound, VoteRound};
 pub use self::fence::Fence;
 use self::leader::LeaderState;
@@ -62,6 +64,9 @@ pub(crate) struct Params {
     /// Whether a candidate skips the PreVote.
     #[cfg(test)]
     pub(crate) skips_pre_vote: bool,
+    /// Whether a voter without a stored vote knows that it has never voted.
+    #[cfg(test)]
+    pub(crate) is_first_start: bool,
 }
 
 /// Rules that can be violated on purpose. The model checker must detect each of them.
@@ -106,6 +111,8 @@ impl Params {
             mutation: None,
             #[cfg(test)]
             skips_pre_vote: false,
+            #[cfg(test)]
+            is_first_start: false,
         }
     }
 }
@@ -211,6 +218,7 @@ pub(crate) struct Election {
     /// Generations of all voters that started from scratch together with this one, if they did.
     started_with: Vec<u64>,
     recovery: Option<Recovery>,
+    blank: Option<Blank>,
     /// Number of the last PreVote round.
     round: u64,
     /// Index of the voter that received the last leader query.
@@ -224,8 +232,8 @@ pub(crate) struct Election {
 }
 
 impl Election {
-    /// Creates the state of an election. `stored` is the last vote from [`Output::Persist`], or `None` for a voter that
-    /// has never voted.
+    /// Creates the state of an election. `stored` is the last vote from [`Output::Persist`], or `None` if there is
+    /// none.
     ///
     /// # Errors
     /// [`ElectionError`] if these voters cannot follow the stored ones.
@@ -241,7 +249,11 @@ impl Election {
         let index = voters.index_of(own_id.name());
         let is_diskless = voters.is_diskless();
         let mut vote = Vote { set: voters.set().clone(), term: 0, choice: VotedFor::Nobody, led: None, seen: 0 };
-        let mut restarted = is_diskless;
+        let is_blank = index.is_some() && !is_diskless && stored.is_none();
+        #[cfg(test)]
+        let is_blank = is_blank && !params.is_first_start;
+        let blank = is_blank.then(|| Blank::new(now, params.promise_duration));
+        let mut restarted = is_diskless || is_blank;
         if let Some(stored) = stored.clone().filter(|_| index.is_some() && !is_diskless) {
             restarted = true;
             let version = voters.set().version;
@@ -283,6 +295,7 @@ impl Election {
             generations,
             started_with: Vec::new(),
             recovery,
+            blank,
             round: 0,
             last_queried: 0,
             observed: None,
@@ -292,6 +305,7 @@ impl Election {
             counters: Counters::default(),
         };
         election.last_queried = election.rng.usize(..election.context.voters.names().len());
+        election.ask_for_terms(now);
         election.store_vote(now);
         Ok(election)
     }
@@ -328,6 +342,9 @@ impl Election {
         if let Some(recovery) = &self.recovery {
             return Some(recovery.retry_at);
         }
+        if let Some(blank) = &self.blank {
+            return Some(blank.retry_at);
+        }
         let own = match &self.role {
             Role::Leader(leading) => Some(leading.timeout()),
             Role::PreCandidate(PreVoteRound { retry_at, .. }) | Role::Candidate(VoteRound { retry_at, .. }) => {
@@ -341,6 +358,8 @@ impl Election {
     pub(crate) fn handle_timeout(&mut self, now: Time) {
         if self.recovery.as_ref().is_some_and(|recovery| recovery.retry_at <= now) {
             self.request_recovery(now);
+        } else if self.blank.is_some() {
+            self.ask_for_terms(now);
         } else if matches!(self.role, Role::Leader(_)) {
             self.on_leader_timeout(now);
         } else if self.due.is_some_and(|due| due <= now) {
@@ -419,6 +438,9 @@ impl Election {
     fn on_message(&mut self, index: usize, generation: u64, term: u64, message: ElectionMessage, now: Time) {
         if self.is_implausible_term(term, now) {
             return;
+        }
+        if self.blank.is_some() {
+            return self.on_message_while_blank(index, generation, term, &message, now);
         }
         match message {
             // A PreVote does not change the term, and a RequestVote changes it only if the vote may be granted.
@@ -550,7 +572,7 @@ impl PartialEq for Election {
             && self.no_votes_until == other.no_votes_until
             && self.due == other.due
             && (&self.generations, &self.started_with) == (&other.generations, &other.started_with)
-            && self.recovery == other.recovery
+            && (&self.recovery, &self.blank) == (&other.recovery, &other.blank)
             && self.round == other.round
             && (&self.observed, &self.reports) == (&other.observed, &other.reports)
             && self.outputs == other.outputs
@@ -569,7 +591,7 @@ impl Hash for Election {
         self.no_votes_until.hash(state);
         self.due.hash(state);
         (&self.generations, &self.started_with).hash(state);
-        self.recovery.hash(state);
+        (&self.recovery, &self.blank).hash(state);
         self.round.hash(state);
         (&self.observed, &self.reports).hash(state);
     }

@@ -37,11 +37,8 @@ impl RestartCounter {
     /// Counts a restart and returns the delay before it, or `None` if the limit is reached. `random` is a random number
     /// from 0 to 1.
     pub(crate) fn next(&mut self, now: Instant, random: f64) -> Option<Duration> {
-        let Limits { limit, within, first, longest } = self.limits;
-        while self.recent.front().is_some_and(|restart| now.saturating_duration_since(*restart) >= within) {
-            self.recent.pop_front();
-        }
-        if self.recent.len() >= limit as usize {
+        let Limits { first, longest, .. } = self.limits;
+        if self.is_exhausted(now) {
             return None;
         }
         // 2^32 times a duration above a nanosecond exceeds the longest delay.
@@ -49,5 +46,13 @@ impl RestartCounter {
         let delay = first.saturating_mul(doubled).min(longest);
         self.recent.push_back(now);
         Some(delay.mul_f64(1.0 - random.clamp(0.0, 1.0) / 2.0))
+    }
+
+    /// Returns whether the limit allows no restart now.
+    pub(crate) fn is_exhausted(&mut self, now: Instant) -> bool {
+        while self.recent.front().is_some_and(|restart| now.saturating_duration_since(*restart) >= self.limits.within) {
+            self.recent.pop_front();
+        }
+        self.recent.len() >= self.limits.limit as usize
     }
 }

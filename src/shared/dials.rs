@@ -305,8 +305,15 @@ impl Shared {
     pub(super) fn retire_session(self: &Arc<Self>, session: &Session, reason: DisconnectReason) {
         let peer = &session.peer;
         let mut state = lock(&self.dials.state);
+        // First, so that a send which waits for the next session finds the loss.
+        if session.may_lose_sent(reason) {
+            self.on_messages_lost(session);
+        }
         self.sessions.remove(session);
         let leftover = session.end_messages(reason);
+        if leftover.has_dropped && reason != DisconnectReason::Shutdown {
+            self.on_messages_lost(session);
+        }
         let is_final =
             matches!(reason, DisconnectReason::Left | DisconnectReason::Superseded | DisconnectReason::Shutdown);
         if is_final || leftover.counts.is_empty() && leftover.unsent.is_empty() {

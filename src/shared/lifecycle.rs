@@ -1,8 +1,8 @@
 //! Phases of a node from its start to the end of its task, and the work for which each phase waits.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, LazyLock, OnceLock};
 use std::time::{Duration, Instant};
 
 use tokio::sync::watch;
@@ -32,6 +32,13 @@ pub enum Phase {
     Closing,
     /// The node task has ended.
     Stopped,
+}
+
+/// Addresses of the lifecycles of the nodes in this process that have begun to stop, and still have their sockets.
+static STOPPING: LazyLock<watch::Sender<BTreeSet<usize>>> = LazyLock::new(watch::Sender::default);
+
+pub(crate) fn stopping_nodes() -> watch::Receiver<BTreeSet<usize>> {
+    STOPPING.subscribe()
 }
 
 /// How far the shutdown of a node has come.
@@ -114,9 +121,18 @@ impl Default for Lifecycle {
 impl Lifecycle {
     /// Only the first call gets the receiver for [`Shutdown::task`].
     pub(crate) fn begin_shutdown(&self, deadline: Instant) -> (&Shutdown, Option<watch::Receiver<()>>) {
+        self.list_as_stopping();
         let (task, running) = watch::channel(());
         let is_first = self.shutdown.set(Shutdown { deadline, callers: watch::Sender::default(), task }).is_ok();
         (self.shutdown().expect("a call has set it"), is_first.then_some(running))
+    }
+
+    pub(crate) fn list_as_stopping(&self) {
+        STOPPING.send_if_modified(|nodes| !self.has_reached(Phase::Stopped) && nodes.insert(self.address()));
+    }
+
+    fn address(&self) -> usize {
+        std::ptr::from_ref(self).addr()
     }
 
     pub(crate) fn shutdown(&self) -> Option<&Shutdown> {
@@ -160,6 +176,9 @@ impl Lifecycle {
     /// Begins a phase, unless it has begun.
     pub(crate) fn enter(&self, phase: Phase, deadline: Instant) {
         self.change(phase, deadline, &|present| present < phase);
+        if phase == Phase::Stopped {
+            STOPPING.send_if_modified(|nodes| nodes.remove(&self.address()));
+        }
     }
 
     /// Returns a drained node to the phase that the drain has skipped, so that the hooks of its actors can use it. Other nodes

@@ -95,6 +95,7 @@ struct Open {
     actor: Option<&'static str>,
     /// Whether the node task must be notified when the mailbox closes.
     is_tracked: bool,
+    is_refusing: bool,
     /// Sessions with a flow to the mailbox.
     senders: Mutex<BTreeMap<SessionId, Sender>>,
 }
@@ -115,7 +116,16 @@ impl Mailboxes {
     pub(crate) fn open(&self, queue: Arc<dyn MailboxSink>) -> u64 {
         let serial = self.last.fetch_add(1, Ordering::Relaxed) + 1;
         let mut open = self.open.write().unwrap_or_else(PoisonError::into_inner);
-        open.insert(serial, Open { inbox: queue.clone(), actor: None, is_tracked: false, senders: Mutex::default() });
+        open.insert(
+            serial,
+            Open {
+                inbox: queue.clone(),
+                actor: None,
+                is_tracked: false,
+                is_refusing: false,
+                senders: Mutex::default(),
+            },
+        );
         drop(open);
         // After the shutdown of the node, mailboxes are created closed.
         if self.is_closed.load(Ordering::Acquire) {
@@ -196,7 +206,7 @@ impl Mailboxes {
         flows: &FlowReceiver<MessageBatch>,
     ) -> Option<Arc<dyn MailboxSink>> {
         let open = self.open.read().unwrap_or_else(PoisonError::into_inner);
-        let open = open.get(&serial)?;
+        let open = open.get(&serial).filter(|open| !open.is_refusing)?;
         if flows.opens_flow(serial) {
             lock(&open.senders).insert(session.id, Sender { session: Arc::downgrade(session), wants_notice: false });
         }
@@ -245,6 +255,17 @@ impl Mailboxes {
         for open in flows.iter().filter_map(|serial| open.get(serial)) {
             lock(&open.senders).remove(&session);
         }
+    }
+
+    /// Lets a mailbox take no more messages. Returns the sessions with a flow to it.
+    pub(crate) fn refuse(&self, serial: u64) -> Vec<Arc<Session>> {
+        let mut all = self.open.write().unwrap_or_else(PoisonError::into_inner);
+        let Some(open) = all.get_mut(&serial) else { return Vec::new() };
+        open.is_refusing = true;
+        let (inbox, senders) = (open.inbox.clone(), std::mem::take(&mut *lock(&open.senders)));
+        drop(all);
+        inbox.close();
+        senders.into_values().filter_map(|sender| sender.session.upgrade()).collect()
     }
 
     /// Removes a mailbox. Returns whether the node task must be notified, and the sessions with a flow to the mailbox.

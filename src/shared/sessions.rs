@@ -97,7 +97,7 @@ impl Shared {
             self.monitors.deliver(monitor, reason);
         }
         self.mailboxes.session_ended(session.id, &flows);
-        session.end_calls();
+        session.end_calls(reason);
         self.sessions.totals.close(session.id);
     }
 

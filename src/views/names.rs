@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::hash::{BuildHasher, RandomState};
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::task::{Context, Poll, ready};
 
@@ -72,6 +72,8 @@ pub(crate) struct NameView {
     /// Tables by scope. The default scope always exists; its name is empty.
     tables: BTreeMap<Text, Arc<NameTable>>,
     readiness: watch::Sender<Readiness>,
+    /// A copy that each broadcast reads.
+    has_synced: AtomicBool,
     status: Mutex<RegistryStatus>,
     counters: NameCounters,
 }
@@ -102,6 +104,7 @@ impl NameView {
         let scopes = scopes.into_iter().chain([Text::from("")]);
         Self {
             tables: scopes.map(|scope| (scope.clone(), Arc::new(NameTable::new(scope, event_capacity)))).into_tree(),
+            has_synced: AtomicBool::new(false),
             readiness: watch::Sender::new(Readiness::Starting),
             status: Mutex::default(),
             counters: NameCounters::default(),
@@ -202,6 +205,7 @@ impl NameView {
 
     /// Called when this node has synced the names and groups of the cluster.
     pub(crate) fn set_ready(&self) {
+        self.has_synced.store(true, Ordering::Release);
         self.readiness.send_if_modified(|readiness| {
             let is_starting = *readiness == Readiness::Starting;
             if is_starting {
@@ -221,6 +225,12 @@ impl NameView {
 
     pub(crate) fn is_ready(&self) -> bool {
         *self.readiness.borrow() == Readiness::Ready
+    }
+
+    /// Returns whether the node is ready, or has been.
+    #[inline]
+    pub(crate) fn has_synced(&self) -> bool {
+        self.has_synced.load(Ordering::Acquire)
     }
 
     /// Waits until the node is ready or has stopped.

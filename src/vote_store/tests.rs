@@ -214,38 +214,19 @@ proptest! {
     }
 }
 
-fn open_existing(directory: &Path) -> Result<VoteDir, ElectionError> {
-    VoteDir::open_existing(directory, cluster("shop"), name("a"))
-}
-
-#[test]
-fn existing_directory_needs_the_lock_or_a_vote() {
-    let directory = tempfile::tempdir().unwrap();
-    let path = directory.path();
-    fs::create_dir(path.join("lost+found")).unwrap();
-    for _ in 0..2 {
-        assert_eq!(open_existing(path).unwrap_err(), ElectionError::VoteDirEmpty(path.to_owned()));
-    }
-    // A voter may restart before its first vote.
-    drop(open(path).unwrap());
-    open_existing(path).unwrap().store("billing", &vote(7)).unwrap();
-    fs::remove_file(path.join(LOCK)).unwrap();
-    assert_eq!(open_existing(path).unwrap().load("billing"), Ok(Some(vote(7))));
-}
-
 #[test]
 #[cfg_attr(windows, ignore = "Windows cannot rename a directory that contains an open file")]
-fn directory_that_is_unmounted_while_open_is_neither_read_nor_written() {
+fn directory_that_is_unmounted_while_open_is_not_written() {
     let directory = tempfile::tempdir().unwrap();
     let (path, volume) = (directory.path().join("votes"), directory.path().join("volume"));
     fs::create_dir(&path).unwrap();
     open(&path).unwrap().store("billing", &vote(7)).unwrap();
-    let votes = open_existing(&path).unwrap();
+    let votes = open(&path).unwrap();
 
     fs::rename(&path, &volume).unwrap();
     fs::create_dir(&path).unwrap();
     let empty = ElectionError::VoteDirEmpty(path.clone());
-    assert_eq!(votes.load("billing"), Err(empty.clone()));
+    assert_eq!(votes.load("billing"), Ok(None), "the voter recovers its vote");
     assert_eq!(votes.store("billing", &vote(8)), Err(empty));
 
     fs::rename(&volume, &path).unwrap();

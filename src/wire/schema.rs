@@ -100,12 +100,25 @@ impl CallSchema {
     }
 }
 
+/// Start of a reason. It is no [`Cause`], because version 0.1.6 rejects an unknown one.
+const STOPPED: &str = "its node is stopping: ";
+
 impl Explanation {
     /// Shortens a reason that is too long for a frame, and replaces its control characters.
     pub(crate) fn new(cause: Cause, reason: &str) -> Self {
         let mut reason = reason.replace(char::is_control, " ");
         reason.truncate(reason.floor_char_boundary(MAX_REASON));
         Self { cause, reason }
+    }
+
+    /// Explains a stream that the orderly stop of its node has cut short.
+    pub(crate) fn stopped(reason: &str) -> Self {
+        Self::new(Cause::Interrupted, &format!("{STOPPED}{reason}"))
+    }
+
+    /// Returns the reason that was passed to [`stopped`](Self::stopped).
+    pub(crate) fn of_stop(&self) -> Option<&str> {
+        self.reason.strip_prefix(STOPPED).filter(|_| self.cause == Cause::Interrupted)
     }
 }
 

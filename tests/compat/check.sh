@@ -76,8 +76,12 @@ extract_programs() {
     manifests=($(cd "$work/programs" && find examples -name Cargo.toml))
     use_library "$work/programs" "$root" manual "${manifests[@]%/Cargo.toml}"
     # If a break affects these programs, apply its upgrade step from the changelog here, with `edit`.
-    grep -rlE --include '*.rs' '\.strict(_names)?\(\)' "$work/programs/examples" "$work/programs/manual" | while read -r file; do
-        edit "$file" 's/\.strict(_names)?\(\)//'
+    local file changed='\.strict(_names)?\(\)|close_on_loss|existing_vote_dir|&self.*StreamSender<'
+    for file in $(grep -rlE --include '*.rs' "$changed" "$work/programs/examples" "$work/programs/manual"); do
+        edit "$file" -e 's/\.(strict|strict_names|close_on_loss)\(\)//; s/existing_vote_dir/vote_dir/' \
+            -e '/&self.*StreamSender<.*\{$/,/^    \}$/{ s/return(;| \})/return Ok(())\1/; s/^    \}$/    Ok(()) }/; }' \
+            -e 's/(&self.*StreamSender<.*>\))/\1 -> distribute::rpc::StreamResult/' \
+            -e 's/admission\.abort\((.*)\);/return Err(\1.into());/'
     done
 }
 
@@ -143,6 +147,12 @@ build() {
     extract "$work/library"
     extract "$work/processes"
     cp -pR tests/compat "$work/processes"
+    # The handlers of its streams return nothing.
+    local file
+    for file in $(grep -l StreamResult "$work/processes/compat/node/"*.rs); do
+        edit "$file" -e 's/ -> StreamResult//; s/StreamResult, //' \
+            -e '/^pub\(crate\) fn (complete|break_off)/,/^}/{ /Ok\(\(\)\)/d; s/\(_:/(sender:/; s/Err\(reason.*/sender.abort(reason)/; }'
+    done
     use_library "$work/processes" "$work/library" cli compat
     # In the shared directory, these programs would replace the current ones.
     local target=$CARGO_TARGET_DIR/compat/build

@@ -154,7 +154,7 @@ async fn between_members<W: Message + Clone + Sync, R: Message>(values: &[W], a:
     let all = values.to_vec();
     let stream = move |at: usize, mut items: StreamSender<W>| {
         let value = all[at].clone();
-        async move { drop(items.send(value).await) }
+        async move { Ok(items.send(value).await?) }
     };
     a.handle_stream(Method::new("stream"), stream).unwrap();
     b.handle_inline(Method::new("take"), |value: R| serde_json::to_string(&value).unwrap()).unwrap();

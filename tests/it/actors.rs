@@ -581,7 +581,7 @@ async fn panic_in_any_actor_callback_is_contained() {
         }
         async fn handle(&mut self, _: u64, context: &ActorContext<u64>) {
             assert_ne!(self.callback, "handle", "deliberate panic");
-            context.stop();
+            context.fail("deliberate failure");
         }
         fn undecodable(&mut self, _: &UndecodableMessage, _: &ActorContext<u64>) {
             panic!("deliberate panic")
@@ -591,7 +591,7 @@ async fn panic_in_any_actor_callback_is_contained() {
         }
     }
     let (_world, a, b) = two_nodes(1215).await;
-    let policy = Restart::on_panic().limit(2, secs(60));
+    let policy = Restart::on_failure().limit(2, secs(60));
     for callback in ["start", "handle", "stopping", "undecodable"] {
         let actor =
             a.spawn(PanicsIn { callback }).restart(policy.clone(), move || PanicsIn { callback }).await.unwrap();
@@ -754,7 +754,7 @@ async fn actor_stops_after_losing_name_conflict() {
         let is_alone = |members: &[Member]| members.iter().filter(|member| member.state.is_live()).count() == 1;
         within(secs(60), node.membership().wait_until(is_alone)).await.unwrap();
     }
-    let claim = |node: &Node, mailbox: &Mailbox<Job>| node.registry().register(ADDER, mailbox).close_on_loss();
+    let claim = |node: &Node, mailbox: &Mailbox<Job>| node.registry().register(ADDER, mailbox);
     let on_a = within(secs(30), a.spawn(adder().0).register_with(claim)).await.unwrap();
     let on_b = within(secs(30), b.spawn(adder().0).register_with(claim)).await.unwrap();
     world.network.heal(ip(1), ip(2));

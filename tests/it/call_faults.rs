@@ -43,9 +43,10 @@ fn serve_all(node: &Node) -> mpsc::UnboundedReceiver<()> {
     node.handle_stream(COUNT, |to, mut sink| async move {
         for n in 0..to {
             if sink.send(n).await.is_err() {
-                return;
+                return Ok(());
             }
         }
+        Ok(())
     })
     .unwrap();
     dropped

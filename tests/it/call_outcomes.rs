@@ -70,10 +70,17 @@ async fn answer(outcome: Outcome) -> Answer {
 
 fn serve(node: &Node) -> Address<Question> {
     node.handle(UNARY, answer).unwrap();
-    node.handle_stream(DOWN, |outcome, mut out| async move { _ = out.send(answer(outcome).await).await }).unwrap();
+    node.handle_stream(DOWN, |outcome, mut out| async move {
+        _ = out.send(answer(outcome).await).await;
+        Ok(())
+    })
+    .unwrap();
     node.handle_client_stream(UP, |outcome, _| answer(outcome)).unwrap();
-    node.handle_bidi_stream(BOTH, |outcome, _, mut out| async move { _ = out.send(answer(outcome).await).await })
-        .unwrap();
+    node.handle_bidi_stream(BOTH, |outcome, _, mut out| async move {
+        _ = out.send(answer(outcome).await).await;
+        Ok(())
+    })
+    .unwrap();
     let member = node.mailbox();
     let mut questions = node.mailbox();
     node.groups().join(NODES, &member).unwrap();

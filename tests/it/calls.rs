@@ -39,6 +39,7 @@ fn serve_all(node: &Node) {
         for n in 0..to {
             sink.send(n).await.unwrap();
         }
+        Ok(())
     })
     .unwrap();
 }
@@ -345,6 +346,7 @@ async fn streamed_responses_arrive_completely_and_in_order() {
                     let size = if n % 3 == 0 { 300_000 } else { n as usize };
                     sink.send(vec![n as u8; size].into()).await.unwrap();
                 }
+                Ok(())
             })
             .unwrap();
         let mut streams = tokio::task::JoinSet::new();
@@ -451,12 +453,12 @@ async fn streaming_call_reports_handler_panic_and_timeout() {
                     });
                 }
             }
+            Ok(())
         }
     })
     .unwrap();
     let short = Duration::from_millis(50);
-    let ends = [Some(Err(CallError::Panicked)), Some(Err(CallError::Timeout(short))), None];
-    for (ending, end) in (0..).zip(ends) {
+    for ending in 0..3 {
         let mut stream = a.call_stream(b.name(), ENDS, ending).timeout(short).await.unwrap();
         assert_eq!(stream.next().await, Some(Ok(1)));
         assert_eq!(stream.next().await, Some(Ok(2)));
@@ -464,7 +466,11 @@ async fn streaming_call_reports_handler_panic_and_timeout() {
         while last == Some(Ok(3)) {
             last = stream.next().await;
         }
-        assert_eq!(last, end);
+        match ending {
+            0 => assert_eq!(last, Some(Err(CallError::Panicked))),
+            1 => assert_eq!(last, Some(Err(CallError::Timeout(short)))),
+            _ => std::assert_matches!(last, Some(Err(CallError::StreamInterrupted { .. }))),
+        }
         assert_eq!(stream.next().await, None);
     }
     assert_eq!(late_results.recv().await, Some(Err(SendError::StreamClosed)));
@@ -842,6 +848,7 @@ async fn small_payloads_do_not_retain_the_packet_buffer() {
         for _ in 0..3 {
             sink.send(body.clone()).await.unwrap();
         }
+        Ok(())
     })
     .unwrap();
     let body = Bytes::from_static(b"0123456789");

@@ -560,24 +560,65 @@ async fn invalid_elections_are_rejected() {
 
 /// The mount point of a volume that is not mounted is an empty directory.
 #[tokio::test(start_paused = true)]
-async fn empty_vote_directory_is_reported_or_rejected() {
-    const WARNING: &str = "vote directory is empty; node starts as a new voter";
+async fn only_voter_with_an_empty_directory_warns_and_keeps_its_tokens_rising() {
+    const WARNING: &str = "vote directory is empty; node recovers its votes from the other voters";
     let (cluster, (log, _guard)) = (Cluster::new(16), kit::log::Log::capture(tracing::Level::WARN));
-    let directory = tempfile::tempdir().unwrap();
-    let existing = || cluster.world.builder("n", 1).existing_vote_dir(directory.path()).start();
-    let rejected = existing().await;
-    assert_matches!(rejected, Err(StartError::VoteDir(ElectionError::VoteDirEmpty(path))) if path == directory.path());
-
-    let lead_once = async |node: Node| {
+    let lead_once = async |directory: u8| {
+        let node = cluster.world.builder("n", 1).vote_dir(cluster.directory(directory)).start().await.unwrap();
         let election = node.election("leader", voters(1, &[1])).await.unwrap();
         let token = within(secs(10), election.campaign()).await.unwrap().token();
         node.shutdown().await;
         token
     };
-    let first = lead_once(cluster.world.builder("n", 1).vote_dir(directory.path()).start().await.unwrap()).await;
-    assert_eq!(log.only(WARNING).field("path"), directory.path().to_str().unwrap());
-    assert!(lead_once(existing().await.unwrap()).await > first);
+    let first = lead_once(1).await;
+    assert_eq!(log.only(WARNING).field("path"), cluster.directory(1).to_str().unwrap());
+    let second = lead_once(1).await;
     assert_eq!(log.with_message(WARNING).len(), 1);
+    assert!(first < second && second < lead_once(2).await);
+}
+
+/// Voter 2 is behind, and voter 3 loses its directory. Only voter 1 has the latest term.
+#[tokio::test(start_paused = true)]
+async fn tokens_rise_after_a_voter_has_lost_its_directory() {
+    for is_first_reachable in [false, true] {
+        let mut cluster = Cluster::new(31);
+        let (nodes, three) = (cluster.nodes(&[1, 2, 3]).await, voters(1, &[1, 2, 3]));
+        let open = async |node: &Node| node.election("leader", three.clone()).await.unwrap();
+        let lead = async |election: &Election| within(secs(60), election.campaign()).await.unwrap().token();
+        let elections = [open(&nodes[0]).await, open(&nodes[1]).await, open(&nodes[2]).await];
+        let mut last = lead(&elections[0]).await;
+        cluster.kill(2);
+        for _ in 0..3 {
+            last = lead(&elections[0]).await;
+        }
+        nodes[2].shutdown().await;
+        cluster.world.network.heal_all();
+        if !is_first_reachable {
+            cluster.kill(1);
+        }
+        cluster.directories[3] = tempfile::tempdir().unwrap();
+        let restarted = cluster.node(3).await;
+        let _election = open(&restarted).await;
+        let next = lead(&elections[1]).await;
+        assert!(next > last, "{next} follows {last}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn new_voters_join_a_leader_while_another_one_is_down() {
+    let cluster = Cluster::new(32);
+    let (nodes, five) = (cluster.nodes(&[1, 2, 3, 4]).await, voters(1, &[1, 2, 3, 4, 5]));
+    let elections = campaign_on_all(&nodes[..3], &five).await;
+    let leader = wait_for_agreement(&elections.iter().collect::<Vec<_>>(), None).await;
+    let late = campaign_on_all(&nodes[3..], &five).await;
+    tokio::time::sleep(secs(10)).await;
+    assert_eq!(leader_of(&late[0]), Some(leader.clone()));
+
+    let host = host_of(&leader.1);
+    cluster.kill(host);
+    let others: Vec<_> =
+        (1..).zip(elections.iter().chain(&late)).filter(|(at, _)| *at != host).map(|it| it.1).collect();
+    wait_for_agreement(&others, Some(leader.0)).await;
 }
 
 /// A campaign waits until the previous leadership of the same node has ended. A task runs only during its own

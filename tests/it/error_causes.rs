@@ -35,7 +35,7 @@ async fn callee_logs_the_reason_of_a_bad_request() {
     let (a, b) = World::new(1).pair().await;
     b.handle(Method::<Short, ()>::new("short"), |_| async {}).unwrap();
     b.handle_inline(Method::<Long, ()>::new("long"), |_| ()).unwrap();
-    b.handle_stream(Method::<Units, ()>::new("units"), |_, _| async {}).unwrap();
+    b.handle_stream(Method::<Units, ()>::new("units"), |_, _| async { Ok(()) }).unwrap();
     let secret = || "confidential".to_owned();
 
     assert_eq!(a.call(b.name(), Method::<_, ()>::new("short"), Long(secret(), 1)).await, Err(CallError::BadRequest));

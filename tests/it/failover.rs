@@ -371,7 +371,7 @@ trait Number {
     async fn number(&self) -> Result<usize, ()>;
 
     #[idempotent]
-    async fn numbers(&self, numbers: distribute::rpc::StreamSender<usize>);
+    async fn numbers(&self, numbers: distribute::rpc::StreamSender<usize>) -> distribute::rpc::StreamResult;
 }
 
 struct Replica(usize);
@@ -381,8 +381,9 @@ impl Number for Replica {
         Ok(self.0)
     }
 
-    async fn numbers(&self, mut numbers: distribute::rpc::StreamSender<usize>) {
+    async fn numbers(&self, mut numbers: distribute::rpc::StreamSender<usize>) -> distribute::rpc::StreamResult {
         let _ = numbers.send(self.0).await;
+        Ok(())
     }
 }
 
@@ -417,7 +418,11 @@ async fn quiet_idempotent_stream_moves_to_a_replica_that_has_joined_since() {
         pending().await
     };
     cluster.replicas[0].handle_stream(FOLLOW, stay_quiet).unwrap();
-    late.handle_stream(FOLLOW, |(), mut responses| async move { responses.send(()).await.unwrap() }).unwrap();
+    late.handle_stream(FOLLOW, |(), mut responses| async move {
+        responses.send(()).await.unwrap();
+        Ok(())
+    })
+    .unwrap();
     let mut stream = caller.call_stream(REPLICAS, FOLLOW, ()).idle_timeout(None).await.unwrap();
     let member = late.mailbox();
     late.groups().join(REPLICAS, &member).unwrap();

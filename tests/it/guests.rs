@@ -32,6 +32,7 @@ fn serve(node: &Node) -> watch::Sender<()> {
         while let Some(Ok(bytes)) = requests.next().await {
             let _ = responses.send(bytes).await;
         }
+        Ok(())
     };
     node.handle_bidi_stream(ECHO, echo).unwrap();
     let running = watch::Sender::new(());

@@ -201,3 +201,17 @@ async fn local_sends_are_bounded_in_messages_and_bytes() {
     assert_eq!(waiting.await.unwrap(), Ok(()));
     assert_eq!(large.recv().await, Some(Vec::new()));
 }
+
+#[tokio::test]
+async fn node_starts_at_once_with_the_port_and_the_votes_of_a_dropped_one() {
+    let (cookie, votes) = (Cookie::generate(), tempfile::tempdir().unwrap());
+    let start = |name: &str| Node::member(name, cookie.clone()).vote_dir(votes.path()).start();
+    let peer = Node::member("peer@127.0.0.1:0", cookie.clone()).start().await.unwrap();
+    let mut node = start("n@127.0.0.1:0").await.unwrap();
+    for has_same_port in [true, false] {
+        node.connect(peer.name()).await.unwrap();
+        let name = if has_same_port { node.name().to_string() } else { "n@127.0.0.1:0".to_owned() };
+        drop(node);
+        node = start(&name).await.unwrap();
+    }
+}

@@ -192,6 +192,7 @@ async fn late_responses(streams: u32) -> usize {
             times.send(start.elapsed()).await.unwrap();
             sleep(INTERVAL * streams).await;
         }
+        Ok(())
     })
     .unwrap();
     let mut readers = JoinSet::new();

@@ -63,8 +63,8 @@ macro_rules! feed {
     ($sender:ty) => {
         #[distribute::service]
         trait Feed {
-            async fn repeat(&self, items: u64, mut sender: $sender) {
-                sender.send(items).await.unwrap();
+            async fn repeat(&self, items: u64, mut sender: $sender) -> Result<(), distribute::error::SendError> {
+                sender.send(items).await
             }
         }
     };

@@ -8,6 +8,7 @@
 extern crate strict_tokio as tokio;
 
 mod actor_calls;
+mod actor_ends;
 mod actor_shutdown;
 mod actor_timers;
 mod actors;
@@ -42,6 +43,7 @@ mod joining;
 mod large;
 mod lifecycle;
 mod loopback;
+mod losses;
 mod lost_packets;
 mod macros;
 mod manual;

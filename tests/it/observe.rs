@@ -125,7 +125,11 @@ async fn handler_logs_within_the_span_of_its_call() {
     })
     .unwrap();
     b.handle_inline(INLINE, move |n| (log_number(n), n).1).unwrap();
-    b.handle_stream(STREAM, move |n, mut sink| async move { (log_number(n), sink.send(n).await.unwrap()).1 }).unwrap();
+    b.handle_stream(STREAM, move |n, mut sink| async move {
+        (log_number(n), sink.send(n).await.unwrap()).1;
+        Ok(())
+    })
+    .unwrap();
     b.handle(PANICS, move |n| async move { if n == 3 { panic!("deliberate panic") } else { n } }).unwrap();
     let ids: Vec<_> = (0..5).map(|_| TraceId::generate()).collect();
     let first = ids[0].scope(a.call(b.name(), LATER, 0).into_future());

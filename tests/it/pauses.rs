@@ -1,6 +1,8 @@
 //! A caller in a process of its own, which is stopped as in a debugger.
 
+use std::fs::File;
 use std::io::Write;
+use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -31,7 +33,13 @@ async fn call(node: &Node, server: &NodeName, kind: &str) -> Result<(), distribu
         "direct" => node.call(server, NOTE, request).timeout(limit).await?,
         "group" => node.call(SERVERS, NOTE, request).timeout(limit).await?,
         "stream" => node.call_stream(server, LIST, request).timeout(limit).await?.next().await.unwrap()?,
-        "cast" => node.call(server, NOTE, request).timeout(limit).cast().await?,
+        "cast" => match node.call(server, NOTE, request.clone()).timeout(limit).cast().await {
+            // This concerns the cast before the pause.
+            Err(distribute::error::SendError::SessionEnded(_)) => {
+                node.call(server, NOTE, request).timeout(limit).cast().await?
+            }
+            sent => sent?,
+        },
         _ => node.groups().members(MAILBOXES)[0].call(|reply_to| (request, reply_to)).timeout(limit).await?,
     }
     Ok(())
@@ -54,7 +62,7 @@ async fn child() {
 }
 
 /// The request is in the pipe before the process continues, so the call competes with the tasks of the node.
-async fn first_call_after(pause: Duration, kind: &str) {
+async fn first_call_after(pause: Duration, kind: &str, clock: Option<&Path>) {
     let directory = tempfile::tempdir().unwrap();
     let cookie = directory.path().join("cookie");
     let server = Node::member("server@127.0.0.1:0", Cookie::load_or_generate(&cookie).unwrap()).start().await.unwrap();
@@ -69,7 +77,10 @@ async fn first_call_after(pause: Duration, kind: &str) {
     server
         .handle_stream(LIST, move |_, mut items| {
             note();
-            async move { _ = items.send(()).await }
+            async move {
+                _ = items.send(()).await;
+                Ok(())
+            }
         })
         .unwrap();
     let mut mailbox = server.mailbox::<(String, ReplyTo<()>)>();
@@ -84,13 +95,18 @@ async fn first_call_after(pause: Duration, kind: &str) {
     server.handle_inline(REPORT, move |result| sender.send(result).unwrap()).unwrap();
 
     let options = format!("{}\n{}", cookie.display(), server.name());
-    let caller = block_in_place(|| Process::start("pauses::child", OPTIONS, options));
+    let slept = directory.path().join("slept");
+    std::fs::write(&slept, [0]).unwrap();
+    let mut variables = vec![(OPTIONS, options.as_ref()), ("SLEPT_FILE", slept.as_os_str())];
+    variables.extend(clock.map(|clock| ("LD_PRELOAD", clock.as_os_str())));
+    let caller = block_in_place(|| Process::start_with("pauses::child", &variables));
     let request = || writeln!(caller.child.stdin.as_ref().unwrap(), "{kind}").unwrap();
     request();
     assert_eq!(within(secs(120), reports.recv()).await, Some(Ok(())));
     block_in_place(|| caller.stop());
     request();
     sleep(pause).await;
+    File::options().write(true).open(&slept).unwrap().write_all(&[pause.as_secs() as u8]).unwrap();
     caller.resume();
     assert_eq!(within(secs(120), reports.recv()).await, Some(Ok(())), "{pause:?}");
     until("both calls have run", || *runs.lock().unwrap() >= 2).await;
@@ -98,7 +114,7 @@ async fn first_call_after(pause: Duration, kind: &str) {
 }
 
 async fn check(pauses: &[u64]) {
-    join_all(pauses.iter().flat_map(|pause| KINDS.map(|kind| first_call_after(secs(*pause), kind)))).await;
+    join_all(pauses.iter().flat_map(|pause| KINDS.map(|kind| first_call_after(secs(*pause), kind, None)))).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
@@ -110,4 +126,17 @@ async fn first_call_after_a_pause_runs_once() {
 #[ignore = "slow"]
 async fn first_call_after_a_long_pause_runs_once() {
     check(&[6, 9, 20, 60]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[cfg(all(target_os = "linux", target_env = "gnu", target_arch = "x86_64"))]
+async fn first_call_after_a_sleep_of_the_machine_runs_once() {
+    let directory = tempfile::tempdir().unwrap();
+    let clock = directory.path().join("clock.so");
+    let source = concat!(env!("CARGO_MANIFEST_DIR"), "/scripts/sleeping_clock.c");
+    let mut compiler = std::process::Command::new("cc");
+    assert!(
+        block_in_place(|| compiler.args(["-shared", "-fPIC", source, "-o"]).arg(&clock).status()).unwrap().success()
+    );
+    join_all(KINDS.map(|kind| first_call_after(secs(12), kind, Some(&clock)))).await;
 }

@@ -733,7 +733,7 @@ impl Split {
         let mut registrations = Vec::new();
         for (node, mailbox) in [&nodes[0], &nodes[2]].into_iter().zip(&mailboxes) {
             let register = node.registry().register(SERVICE, mailbox);
-            let register = if closes_on_loss { register.close_on_loss() } else { register };
+            let register = if closes_on_loss { register } else { register.keep_open_on_loss() };
             registrations.push(within(secs(60), register).await.unwrap());
             // The start times of the nodes come from the clock of the machine, which does not follow the paused clock.
             tokio::time::sleep(secs(60)).await;
@@ -744,7 +744,7 @@ impl Split {
 }
 
 /// With every conflict policy, and even if the resolver panics or never returns, all nodes agree on the outcome. The
-/// losers are notified. Their mailboxes close only with `close_on_loss`.
+/// losers are notified. Their mailboxes stay open only with `keep_open_on_loss`.
 #[tokio::test(start_paused = true)]
 #[cfg(feature = "full")]
 #[ignore = "slow"]

@@ -81,6 +81,7 @@ async fn pair() -> [Node; 2] {
             for n in 0..n {
                 sink.send(n).await.unwrap();
             }
+            Ok(())
         });
         counting.unwrap();
         node.handle(NEVER, |_| std::future::pending()).unwrap();

@@ -4,7 +4,7 @@ use std::assert_matches;
 use std::collections::BTreeSet;
 
 use distribute::error::{RegistryError, SendError};
-use distribute::rpc::{ServiceHandle, StreamSender};
+use distribute::rpc::{ServiceHandle, StreamResult, StreamSender};
 use distribute::{Group, Node, NodeName, ReplyTo, Retry};
 use kit::{World, until};
 
@@ -14,7 +14,7 @@ const BIG: Group<()> = Group::new("big");
 #[distribute::service]
 trait Model {
     async fn server(&self) -> NodeName;
-    async fn tokens(&self, tokens: StreamSender<NodeName>);
+    async fn tokens(&self, tokens: StreamSender<NodeName>) -> StreamResult;
 }
 
 struct Server(NodeName);
@@ -24,10 +24,11 @@ impl Model for Server {
         self.0.clone()
     }
 
-    async fn tokens(&self, mut tokens: StreamSender<NodeName>) {
+    async fn tokens(&self, mut tokens: StreamSender<NodeName>) -> StreamResult {
         while tokens.send(self.0.clone()).await.is_ok() {
             tokio::time::sleep(kit::secs(1)).await;
         }
+        Ok(())
     }
 }
 

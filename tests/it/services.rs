@@ -7,7 +7,7 @@ use std::time::Duration;
 use distribute::actor::Exit;
 use distribute::error::{CallError, CodecError, RegistryError, SendError};
 use distribute::groups::Pick;
-use distribute::rpc::StreamSender;
+use distribute::rpc::{StreamResult, StreamSender};
 use distribute::tower::{MethodClient, PermissionDenied, ServedCall};
 use distribute::{ActorContext, Effect, Group, Message, Method, Name, Node, ReplyTo, Restart};
 use kit::{World, ip, millis, secs, within};
@@ -25,7 +25,7 @@ trait Worker {
     async fn work(&self, id: u64) -> String;
     async fn sum(&self, a: u64, b: u64) -> u64;
     async fn ping(&self);
-    async fn count(&self, up_to: u64, numbers: StreamSender<u64>);
+    async fn count(&self, up_to: u64, numbers: StreamSender<u64>) -> StreamResult;
 }
 
 /// Counts how often each piece of work was done.
@@ -51,10 +51,11 @@ impl Worker for MyWorker {
 
     async fn ping(&self) {}
 
-    async fn count(&self, up_to: u64, mut numbers: StreamSender<u64>) {
+    async fn count(&self, up_to: u64, mut numbers: StreamSender<u64>) -> StreamResult {
         for n in 0..up_to {
             numbers.send(n).await.unwrap();
         }
+        Ok(())
     }
 }
 
@@ -167,8 +168,8 @@ trait OtherWorker {
     async fn rest(&self);
     async fn work(&self, id: String) -> String;
     async fn sum(&self, a: u64, b: u64) -> String;
-    async fn ping(&self, numbers: StreamSender<u64>);
-    async fn count(&self, up_to: u32, numbers: StreamSender<u64>);
+    async fn ping(&self, numbers: StreamSender<u64>) -> StreamResult;
+    async fn count(&self, up_to: u32, numbers: StreamSender<u64>) -> StreamResult;
 }
 
 /// The errors name the method, and the types of both sides.
@@ -601,7 +602,7 @@ async fn node_that_has_shut_down_serves_nothing() {
     let results = [
         node.handle(method.clone(), async |()| ()),
         node.handle_inline(method.clone(), |()| ()),
-        node.handle_stream(method, async |(), _| ()),
+        node.handle_stream(method, async |(), _| Ok(())),
         node.serve(EmptyServer::new(())).await,
     ];
     assert!(results.iter().all(|result| matches!(result, Err(RegistryError::Shutdown))));

@@ -42,7 +42,7 @@ fn serve(node: &Node) -> Handled {
     node.handle(ECHO, handle).unwrap();
     let stream = move |n, mut sink: distribute::rpc::StreamSender<u64>| {
         streams.lock().unwrap().push(n);
-        async move { drop(sink.send(n).await) }
+        async move { Ok(sink.send(n).await?) }
     };
     node.handle_stream(STREAM, stream).unwrap();
     let handle = move |(n, _)| {

@@ -16,6 +16,7 @@ async fn streams_are_forwarded_beyond_their_windows() {
     let (a, b) = World::new(1).pair().await;
     let echo = b.handle_bidi_stream(ECHO, |(), requests, responses| async move {
         let _ = requests.map_err(|_| SendError::StreamClosed).forward(responses).await;
+        Ok(())
     });
     echo.unwrap();
     let items: Vec<_> = (0..100).map(|number| vec![number; 50_000]).collect();
@@ -41,6 +42,7 @@ async fn buffered_response_keeps_its_order_and_is_not_lost_silently() {
         responses.feed(1).await.unwrap();
         responses.send(2).await.unwrap();
         responses.feed(3).await.unwrap();
+        Ok(())
     });
     numbers.unwrap();
     let responses: Vec<_> = a.call_stream(b.name(), NUMBERS, ()).await.unwrap().collect().await;

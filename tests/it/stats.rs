@@ -123,6 +123,7 @@ async fn stats_count_user_traffic_exactly() {
         for _ in 0..items {
             sink.send(Bytes::from_static(&[1; 9])).await.unwrap();
         }
+        Ok(())
     })
     .unwrap();
     b.handle(NOTE, |_| async {}).unwrap();

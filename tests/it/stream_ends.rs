@@ -25,6 +25,7 @@ fn serve_proxy(node: &Node) -> mpsc::UnboundedReceiver<String> {
             backend.read_to_string(&mut received).await.unwrap();
             sleep(secs(1)).await;
             commit.send(received).unwrap();
+            Ok(())
         }
     })
     .unwrap();
@@ -126,4 +127,62 @@ async fn only_the_time_of_reads_counts_towards_their_timeout() {
         reader.read_u8().await.unwrap_err();
         assert_eq!(start.elapsed(), millis(rest));
     }
+}
+
+const ROWS: Method<u8, u64> = Method::new("rows");
+
+#[tokio::test(start_paused = true)]
+async fn error_of_a_handler_follows_its_responses() {
+    let (a, b) = World::new(40).pair().await;
+    b.handle_stream(ROWS, |case, mut rows| async move {
+        rows.send(1).await?;
+        match case {
+            0 => rows.send("two".parse()?).await?,
+            _ => drop(tokio::spawn(async move { rows.send(2).await })),
+        }
+        Ok(())
+    })
+    .unwrap();
+    for (case, cause) in [(0, "invalid digit"), (1, "another task still had its sender")] {
+        for caller in [&a, &b] {
+            let mut rows = caller.call_stream(b.name(), ROWS, case).await.unwrap();
+            assert_eq!(rows.next().await, Some(Ok(1)));
+            let error = rows.next().await.unwrap().unwrap_err();
+            assert!(matches!(&error, CallError::StreamInterrupted { reason, .. } if reason.contains(cause)), "{error}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn caller_learns_that_the_callee_has_stopped_in_order() {
+    for (is_watching, cause) in [(true, "see you"), (false, "not finished in time")] {
+        let (a, b) = World::new(41).pair().await;
+        b.handle_bidi_stream(PIPE, move |(), mut requests, mut responses| async move {
+            responses.send(Bytes::new()).await?;
+            tokio::select! {
+                biased;
+                () = requests.draining(), if is_watching => Err("see you".into()),
+                _ = requests.next() => Ok(()),
+            }
+        })
+        .unwrap();
+        let (_requests, mut responses) = a.call_bidi_stream(b.name(), PIPE, ()).await.unwrap();
+        responses.next().await.unwrap().unwrap();
+        let start = Instant::now();
+        b.shutdown().await;
+        assert_eq!(start.elapsed() < secs(1), is_watching);
+        let error = responses.next().await.unwrap().unwrap_err();
+        assert!(matches!(&error, CallError::Stopped { reason, .. } if reason.contains(cause)), "{error:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn upload_that_a_shutdown_cuts_is_no_crash() {
+    const UPLOAD: Method<(), (), RequestStream<u64>> = Method::new("upload");
+    let (a, b) = World::new(42).pair().await;
+    b.handle_client_stream(UPLOAD, |(), mut numbers| async move { while numbers.next().await.is_some() {} }).unwrap();
+    let (mut numbers, response) = a.call_client_stream(b.name(), UPLOAD, ()).await.unwrap();
+    numbers.send(1).await.unwrap();
+    b.shutdown().await;
+    std::assert_matches!(response.await, Err(CallError::Stopped { .. }));
 }

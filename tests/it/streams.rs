@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use distribute::error::{CallError, RequestStreamError, SendError};
-use distribute::rpc::{RequestStream, ResponseStream, StreamSender};
+use distribute::rpc::{RequestStream, ResponseStream, StreamResult, StreamSender};
 use distribute::sim::Conditions;
 use distribute::{Bytes, CallContext, Config, Cookie, Effect, Group, Method, Node};
 use kit::{World, config_without_probes, ip, lossy, millis, print_measurement, secs, within};
@@ -28,7 +28,7 @@ const ECHO: Method<(), Bytes, RequestStream<Bytes>> = Method::new("echo");
 trait Maths {
     async fn sum(&self, start: u64, factor: u64, numbers: RequestStream<u64>) -> Result<u64, String>;
     /// Doubles each number, and sends their count after the last one.
-    async fn double(&self, numbers: RequestStream<u64>, doubles: StreamSender<u64>);
+    async fn double(&self, numbers: RequestStream<u64>, doubles: StreamSender<u64>) -> StreamResult;
     /// Its items are no messages.
     async fn count(&self, ids: RequestStream<uuid::Uuid>) -> u64;
 }
@@ -43,13 +43,14 @@ impl Maths for Calculator {
         Ok(sum)
     }
 
-    async fn double(&self, mut numbers: RequestStream<u64>, mut doubles: StreamSender<u64>) {
+    async fn double(&self, mut numbers: RequestStream<u64>, mut doubles: StreamSender<u64>) -> StreamResult {
         let mut count = 0;
         while let Some(Ok(number)) = numbers.next().await {
             count += 1;
             let _ = doubles.send(2 * number).await;
         }
         let _ = doubles.send(count).await;
+        Ok(())
     }
 
     async fn count(&self, mut ids: RequestStream<uuid::Uuid>) -> u64 {
@@ -70,10 +71,9 @@ fn payload(size: usize) -> Bytes {
 fn serve_echo(node: &Node) {
     let echo = |(), mut requests: RequestStream<Bytes>, mut responses: StreamSender<Bytes>| async move {
         while let Some(Ok(bytes)) = requests.next().await {
-            if responses.send(bytes).await.is_err() {
-                return;
-            }
+            responses.send(bytes).await?;
         }
+        Ok(())
     };
     node.handle_bidi_stream(ECHO, echo).unwrap();
 }
@@ -365,7 +365,7 @@ async fn responses_that_broke_off_never_look_complete() {
                 responses.send(payload(17 * MIB)).await.unwrap_err();
                 responses.send(payload(10)).await.unwrap();
             }
-            2 => responses.abort("disk failed"),
+            2 => return Err("disk failed".into()),
             3 => responses.into_writer().write_all(b"half").await.unwrap(),
             _ => {
                 let task = tokio::spawn(async move {
@@ -375,6 +375,7 @@ async fn responses_that_broke_off_never_look_complete() {
                 task.await.unwrap_err();
             }
         }
+        Ok(())
     })
     .unwrap();
     for caller in [&a, &b] {
@@ -402,6 +403,7 @@ async fn bytes_are_copied_in_both_directions() {
         let mut writer = responses.into_writer();
         tokio::io::copy(&mut requests.into_reader(), &mut writer).await.unwrap();
         writer.shutdown().await.unwrap();
+        Ok(())
     })
     .unwrap();
     for (caller, size) in [(&a, 0), (&a, MIB + 1), (&b, MIB + 1)] {
@@ -448,6 +450,7 @@ async fn handler_may_respond_or_stop_reading_before_the_end() {
         drop(requests);
         sleep(secs(60)).await;
         responses.send(payload(1)).await.unwrap();
+        Ok(())
     })
     .unwrap();
     for caller in [&a, &b] {
@@ -558,6 +561,7 @@ async fn quiet_streams_end_only_at_their_timeouts() {
     b.handle_stream(DOWNLOAD, |quiet, mut lines| async move {
         sleep(secs(quiet)).await;
         let _ = lines.send(payload(1)).await;
+        Ok(())
     })
     .unwrap();
     b.handle_client_stream(UPLOAD, |_, _requests| async move {
@@ -646,7 +650,10 @@ async fn start_transfer(a: &Node, b: &Node, is_upload: bool) -> Arc<AtomicU64> {
     } else {
         b.handle_stream(DOWNLOAD, move |_, mut responses| {
             let item = item.clone();
-            async move { while responses.send(item.clone()).await.is_ok() {} }
+            async move {
+                while responses.send(item.clone()).await.is_ok() {}
+                Ok(())
+            }
         })
         .unwrap();
         let mut responses = a.call_stream(b.name(), DOWNLOAD, 0).await.unwrap();

@@ -209,7 +209,12 @@ async fn casts_and_streams_stay_in_the_zone() {
     let (handled, mut casts) = mpsc::unbounded_channel();
     cluster.serve(move |zone| handled.send(zone).ok().map(|()| millis(1)));
     for (zone, server) in cluster.servers_with_zones() {
-        server.handle_stream(FOLLOW, move |(), mut zones| async move { zones.send(zone).await.unwrap() }).unwrap();
+        server
+            .handle_stream(FOLLOW, move |(), mut zones| async move {
+                zones.send(zone).await.unwrap();
+                Ok(())
+            })
+            .unwrap();
     }
     for _ in 0..100 {
         cluster.caller.call(SERVERS, WORK, ()).cast().await.unwrap();

@@ -17,9 +17,13 @@ pub struct Process {
 impl Process {
     /// Runs one test of this binary with an environment variable set, and waits until it prints the name of its node.
     pub fn start(test: &str, variable: &str, value: impl AsRef<std::ffi::OsStr>) -> Self {
+        Self::start_with(test, &[(variable, value.as_ref())])
+    }
+
+    pub fn start_with(test: &str, variables: &[(&str, &std::ffi::OsStr)]) -> Self {
         let mut child = Command::new(std::env::current_exe().unwrap())
             .args(["--exact", test, "--nocapture"])
-            .env(variable, value)
+            .envs(variables.iter().copied())
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn()

@@ -60,7 +60,10 @@ impl Transfer {
                 let expected = item.clone();
                 from.handle_stream(ITEMS, move |(), mut items| {
                     let item = item.clone();
-                    async move { while items.send(item.clone()).await.is_ok() {} }
+                    async move {
+                        while items.send(item.clone()).await.is_ok() {}
+                        Ok(())
+                    }
                 })
                 .unwrap();
                 let (from, to) = (from.name().clone(), to.clone());

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering::SeqCst};
 use std::time::Duration;
 
-use distribute::rpc::StreamSender;
+use distribute::rpc::{StreamResult, StreamSender};
 use distribute::tower::{PermissionDenied, ServedCall};
 use distribute::{Bytes, Group, Message};
 use distribute_entities::{Entities, MemoryStore, entity};
@@ -54,7 +54,7 @@ trait Shop {
     async fn place(&self, item: String, count: u8, buyer: Option<Uuid>) -> Result<u32, String>;
     async fn echo(&self, order: Order) -> Order;
     async fn copy(&self, file: Bytes) -> Bytes;
-    async fn count(&self, up_to: u8, numbers: StreamSender<u8>);
+    async fn count(&self, up_to: u8, numbers: StreamSender<u8>) -> StreamResult;
     async fn open(&self);
     async fn secret(&self);
 }
@@ -78,10 +78,11 @@ impl Shop for Orders {
         file
     }
 
-    async fn count(&self, up_to: u8, mut numbers: StreamSender<u8>) {
+    async fn count(&self, up_to: u8, mut numbers: StreamSender<u8>) -> StreamResult {
         for number in 1..=up_to {
             numbers.send(number).await.unwrap();
         }
+        Ok(())
     }
 
     async fn open(&self) {}

@@ -62,7 +62,7 @@ async fn services_lists_methods_with_their_figures() {
     cluster.add("a@127.0.0.1:0", "managed");
     let node = cluster.join(cluster.member("b@127.0.0.1:0").outbound_only()).await;
     node.handle(HALVE, async |n| if n % 2 == 0 { Ok(n / 2) } else { Err("odd".to_owned()) }).unwrap();
-    node.handle_stream(Method::new("count"), async |(): (), _: StreamSender<u64>| {}).unwrap();
+    node.handle_stream(Method::new("count"), async |(): (), _: StreamSender<u64>| Ok(())).unwrap();
     for n in 0..5 {
         node.call(node.name(), HALVE, n).await.unwrap().ok();
     }

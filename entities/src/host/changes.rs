@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
-use distribute::rpc::StreamSender;
+use distribute::rpc::{StreamResult, StreamSender};
 use tokio::sync::watch;
 use tokio::time::sleep;
 
@@ -56,16 +56,17 @@ impl Host {
         }
     }
 
-    pub(super) async fn stream_changes(self: Arc<Self>, key: Key, mut stream: StreamSender<()>) {
+    pub(super) async fn stream_changes(self: Arc<Self>, key: Key, mut stream: StreamSender<()>) -> StreamResult {
         if key.check().is_err() {
-            return;
+            return Ok(());
         }
         let _cleanup = Cleanup(&self.watched, &key);
         let mut changes = self.watched.subscribe(&key);
         // After the subscription, so that the shard cannot close unnoticed.
         if !lock(&self.activations).is_open(key.shard()) || !self.shards.has_lease() {
-            return;
+            return Ok(());
         }
         while stream.send(()).await.is_ok() && changes.changed().await.is_ok() {}
+        Ok(())
     }
 }

@@ -6,7 +6,7 @@ use distribute::election::Voters;
 use distribute::inspect::InspectionClient;
 use distribute::monitor::DownReason;
 use distribute::node::NodeBuilder;
-use distribute::rpc::{RequestStream, StreamSender};
+use distribute::rpc::{RequestStream, StreamResult, StreamSender};
 use distribute::sim::{Conditions, Nat};
 use distribute::{Bytes, Config, Group, Message, Method, Name, Node, ReplyTo, Topic};
 use distribute_entities::store::Store;
@@ -39,27 +39,29 @@ struct Question(ReplyTo<u8>);
 #[distribute::service]
 trait Till {
     async fn double(&self, number: u64) -> u64;
-    async fn count(&self, numbers: StreamSender<u64>);
-    async fn echo(&self, requests: RequestStream<Bytes>, responses: StreamSender<Bytes>);
+    async fn count(&self, numbers: StreamSender<u64>) -> StreamResult;
+    async fn echo(&self, requests: RequestStream<Bytes>, responses: StreamSender<Bytes>) -> StreamResult;
 }
 
 struct Server;
 
 impl Till for Server {
-    async fn echo(&self, mut requests: RequestStream<Bytes>, mut responses: StreamSender<Bytes>) {
+    async fn echo(&self, mut requests: RequestStream<Bytes>, mut responses: StreamSender<Bytes>) -> StreamResult {
         while let Some(Ok(bytes)) = requests.next().await {
             responses.send(bytes).await.unwrap();
         }
+        Ok(())
     }
 
     async fn double(&self, number: u64) -> u64 {
         2 * number
     }
 
-    async fn count(&self, mut numbers: StreamSender<u64>) {
+    async fn count(&self, mut numbers: StreamSender<u64>) -> StreamResult {
         for number in 0..3 {
             numbers.send(number).await.unwrap();
         }
+        Ok(())
     }
 }
 

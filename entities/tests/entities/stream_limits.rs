@@ -41,6 +41,7 @@ async fn start_host(cluster: &Cluster, configure: fn(&mut Config)) -> Node {
         while let Some(Ok(value)) = requests.next().await {
             responses.send(value).await.unwrap();
         }
+        Ok(())
     });
     echo.unwrap();
     host

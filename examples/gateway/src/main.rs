@@ -15,7 +15,6 @@
 //! - `VOTERS`: names of the nodes that elect a leader, separated by commas. Without it, there is no election.
 //! - `VOTERS_VERSION`: increase it with each change of `VOTERS`. The default is 1.
 //! - `VOTE_DIR`: directory in which a voter stores its votes
-//! - `NEW_VOTER`: `true` for the first start of a voter. Otherwise, a voter does not start with an empty `VOTE_DIR`.
 
 mod http;
 mod prices;
@@ -99,8 +98,7 @@ async fn start_node() -> Result<(Node, Option<Election>), Box<dyn Error>> {
     let voters = settings::list("VOTERS", NodeName::parse)?;
     if builder.node_name().is_some_and(|name| voters.contains(name)) {
         let directory = settings::path("VOTE_DIR")?.ok_or("a voter needs VOTE_DIR")?;
-        let is_new = settings::value("NEW_VOTER", "false")?;
-        builder = if is_new { builder.vote_dir(directory) } else { builder.existing_vote_dir(directory) };
+        builder = builder.vote_dir(directory);
     }
     let node = builder.start().await?;
     if voters.is_empty() {

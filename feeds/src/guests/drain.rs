@@ -5,6 +5,7 @@ use std::time::Duration;
 use distribute::__companion::{Phase, add_duty, runtime};
 use distribute::Node;
 use distribute::guest::Gate;
+use distribute::rpc::StreamResult;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
@@ -58,11 +59,16 @@ impl Drain {
         sleep(time).await;
     }
 
-    pub(super) async fn limit(self, time: Duration, handler: impl Future<Output = Option<()>>) {
+    /// A guest takes any end of the stream as a reason to call again, so only a refusal needs an error.
+    pub(super) async fn limit(
+        self,
+        time: Duration,
+        handler: impl Future<Output = Option<StreamResult>>,
+    ) -> StreamResult {
         tokio::select! {
             biased;
-            () = self.passed(time) => {}
-            _ = handler => {}
+            () = self.passed(time) => Ok(()),
+            ended = handler => ended.unwrap_or(Ok(())),
         }
     }
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use distribute::__companion::{GuestCall, GuestRule};
 use distribute::guest::{Gate, GuestName};
 use distribute::message::Envelope;
-use distribute::rpc::{RequestStream, StreamSender};
+use distribute::rpc::{RequestStream, StreamResult, StreamSender};
 use distribute::{Bytes, Message, Node};
 use tokio::time::sleep;
 
@@ -161,11 +161,10 @@ async fn handle(
     shared: Arc<Shared>,
     mut requests: RequestStream<Batch>,
     responses: StreamSender<Receipt>,
-) -> Option<()> {
+) -> Option<StreamResult> {
     let guest = shared.rule.caller();
     let Some(Opening { previous }) = next_batch(&guest, &mut requests).await?.opening else {
-        responses.abort(OLD_GUEST);
-        return None;
+        return Some(Err(OLD_GUEST.into()));
     };
     let member = &shared.publisher.node;
     let previous = match previous {
@@ -180,7 +179,7 @@ async fn handle(
     tokio::select! {
         biased;
         () = shared.enforce_rule(id, &restriction) => None,
-        ended = call.run(opened, requests, responses) => ended,
+        ended = call.run(opened, requests, responses) => ended.map(Ok),
     }
 }
 

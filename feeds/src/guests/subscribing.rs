@@ -119,10 +119,12 @@ fn serve(gate: &Gate, feed: &str, rule: GuestRule) -> Result<(), FeedError> {
     let greeter = shared.clone();
     let served = [
         node.handle_bidi_stream(protocol::subscribe_2(feed), move |interest, pongs, updates| {
-            shared.drain.clone().limit(LAST_EVENTS_TIMEOUT, Box::pin(shared.clone().handle(interest, pongs, updates)))
+            let call = Box::pin(shared.clone().handle(interest, pongs, updates));
+            shared.drain.clone().limit(LAST_EVENTS_TIMEOUT, async { call.await.map(Ok) })
         }),
         node.handle_stream(protocol::subscribe(feed), move |interest, updates| {
-            greeter.drain.clone().limit(LAST_EVENTS_TIMEOUT, Box::pin(greeter.clone().greet(interest, updates)))
+            let call = Box::pin(greeter.clone().greet(interest, updates));
+            greeter.drain.clone().limit(LAST_EVENTS_TIMEOUT, async { call.await.map(Ok) })
         }),
     ];
     for handle in served {

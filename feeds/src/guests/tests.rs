@@ -37,13 +37,14 @@ async fn guest_refuses_a_gate_that_sends_no_hello_or_ticket() {
     let site = Site::start(1, 1).await;
     let gate = site.gates[0].node();
     gate.handle_stream(protocol::subscribe("prices"), async |_, mut updates| {
-        let _ = updates.send(Update::Started(Vec::new())).await;
+        Ok(updates.send(Update::Started(Vec::new())).await?)
     })
     .unwrap();
     gate.handle_bidi_stream(protocol::publish("prices"), async |(), mut batches, mut receipts| {
         while let Some(Ok(_)) = batches.next().await {
             let _ = receipts.send(Receipt::default()).await;
         }
+        Ok(())
     })
     .unwrap();
     let guest = guest(&site).await;

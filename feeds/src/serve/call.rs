@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use distribute::__companion::round_trip;
-use distribute::rpc::{RequestStream, StreamSender};
+use distribute::rpc::{RequestStream, StreamResult, StreamSender};
 use distribute::{CallContext, Node, NodeId};
 use tokio::sync::oneshot;
 use tokio::task::yield_now;
@@ -78,9 +78,9 @@ pub(super) async fn serve(
     open: Open,
     requests: RequestStream<Request>,
     mut responses: StreamSender<Response>,
-) {
+) -> StreamResult {
     if open.is_untyped && !source.settings.shows_values {
-        return responses.abort("publisher does not show its values");
+        return Err("publisher does not show its values".into());
     }
     let caller = CallContext::current().expect("this is a handler").caller().clone();
     let max_part = open.max_message_size.saturating_sub(PAGE_OVERHEAD + key::MAX_LEN as u64).max(PAGE_OVERHEAD);
@@ -115,9 +115,7 @@ pub(super) async fn serve(
         () = overdue => Ok(()),
     };
     drop(call);
-    if let Err(error) = outcome {
-        responses.abort(error);
-    }
+    Ok(outcome?)
 }
 
 impl Call<'_> {

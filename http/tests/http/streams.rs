@@ -182,6 +182,7 @@ async fn refused_streaming_call_has_a_status() {
     let late = async |(), mut items: distribute::rpc::StreamSender<u32>| {
         sleep(secs(10)).await;
         items.send(1).await.unwrap();
+        Ok(())
     };
     callee.handle_stream(QUIET, late).unwrap();
     let mut events = timeout(millis(300), Events::open(&router, "follow")).await.unwrap();

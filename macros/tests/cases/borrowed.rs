@@ -17,7 +17,7 @@ trait NamesTheLifetime {
 
 #[distribute::service]
 trait StreamsReferences {
-    async fn f(&self, words: distribute::rpc::StreamSender<&str>);
+    async fn f(&self, words: distribute::rpc::StreamSender<&str>) -> distribute::rpc::StreamResult;
 }
 
 #[distribute::service]

@@ -65,8 +65,8 @@ trait ImplTrait {
 }
 
 #[distribute::service]
-trait StreamWithResponse {
-    async fn f(&self, a: StreamSender<u8>) -> u8;
+trait StreamWithoutResult {
+    async fn f(&self, a: StreamSender<u8>);
 }
 
 #[distribute::service]

@@ -58,6 +58,12 @@ impl Child {
         }
     }
 
+    /// Returns whether the actor does not restart, whatever its policy says.
+    pub(super) fn must_end(&self) -> bool {
+        let signals = self.status.signals.borrow();
+        signals.is_stop_requested || signals.end.is_some()
+    }
+
     /// Reports the end of a run, after the state was dropped. Breaks if the actor does not restart.
     pub(super) fn on_ended(&self, ended: Ended, is_final: bool, restarts: &Restarts) -> ControlFlow<Exit> {
         let Signals { is_stop_requested, end, .. } = self.status.signals.borrow().clone();

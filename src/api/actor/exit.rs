@@ -24,7 +24,7 @@ use crate::shared::supervisors::Signals;
 #[non_exhaustive]
 pub enum Exit {
     /// The actor was stopped, stopped itself, or its mailbox closed, because the node shut down or the mailbox lost its
-    /// name ([`Register::close_on_loss`](crate::registry::Register::close_on_loss)). Monitors receive
+    /// name in a [conflict](crate::registry::Registry#conflicts). Monitors receive
     /// [`DownReason::Closed`](crate::monitor::DownReason::Closed).
     #[doc(alias = "normal")]
     Stopped,

@@ -1,10 +1,14 @@
-//! Detection of the actors that need a running node for their end.
+//! The hook `stopping`, for which an actor needs a running node.
 
 use std::any::TypeId;
+use std::future::poll_fn;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
+use tokio::task::coop::has_budget_remaining;
+
 use super::{Actor, ActorContext};
+use crate::shared::mailboxes::actors::ActorProgress;
 
 /// Future of the default [`Actor::stopping`].
 pub(super) struct NoHook;
@@ -23,4 +27,18 @@ pub(super) fn has_stopping_hook<A: Actor>() -> bool {
         typeid::of::<F>()
     }
     result_of(A::stopping) != TypeId::of::<NoHook>()
+}
+
+/// Runs a hook `stopping`, and tells a shutdown when it waits. A yield to other tasks is no wait.
+pub(super) fn run_stopping<'a>(
+    mut hook: Pin<&'a mut (dyn Future<Output = ()> + Send + 'a)>,
+    progress: &'a ActorProgress,
+) -> impl Future<Output = ()> + Send + 'a {
+    poll_fn(move |task| {
+        let polled = hook.as_mut().poll(task);
+        if polled.is_pending() && has_budget_remaining() {
+            progress.set_hook_waiting(true);
+        }
+        polled
+    })
 }

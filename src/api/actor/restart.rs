@@ -143,6 +143,10 @@ impl Restarts {
         self.when >= least
     }
 
+    pub(super) fn is_exhausted(&mut self, now: Instant) -> bool {
+        self.counter.is_exhausted(now.into_std())
+    }
+
     /// See [`RestartCounter::next`].
     pub(super) fn next(&mut self, now: Instant, random: f64) -> Option<Duration> {
         self.counter.next(now.into_std(), random)

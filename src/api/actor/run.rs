@@ -18,7 +18,7 @@ use tokio::time::Instant;
 
 use super::child::{Child, is_interrupted};
 use super::exit::{Ended, Status};
-use super::hooks::has_stopping_hook;
+use super::hooks::{has_stopping_hook, run_stopping};
 use super::overload::{Admission, Overload, has_waited};
 use super::restart::Restarts;
 use super::timers::Timers;
@@ -30,7 +30,7 @@ use crate::id::MailboxId;
 use crate::session::mailbox_calls::ReceivedCall;
 use crate::shared::Shared;
 use crate::shared::current::within_actor_call;
-use crate::shared::mailboxes::actors::ActorProgress;
+use crate::shared::mailboxes::actors::{ActorProgress, Stopper};
 use crate::shared::mailboxes::{CloseCause, MailboxSink, Mailboxes, UndecodableMessage};
 use crate::shared::supervisors::Signals;
 use crate::util::clock::sleep_until;
@@ -65,15 +65,19 @@ impl Running {
     pub(super) fn new<A: Actor>(mailbox: &Mailbox<A::Message>, is_supervised: bool) -> Self {
         let shared = mailbox.shared().clone();
         let serial = mailbox.id().serial();
-        let stops_before_node = is_supervised || has_stopping_hook::<A>();
-        let progress =
-            shared.mailboxes.actors.insert(serial, mailbox.queue().clone(), type_name::<A>(), stops_before_node);
+        let stopper = match (is_supervised, has_stopping_hook::<A>()) {
+            (true, _) => Stopper::Supervisor,
+            (false, true) => Stopper::Node,
+            (false, false) => Stopper::EndOfNode,
+        };
+        let progress = shared.mailboxes.actors.insert(serial, mailbox.queue().clone(), type_name::<A>(), stopper);
         progress.set_down(is_supervised);
         Self { shared, serial, progress }
     }
 
     fn on_down(&self) {
         self.progress.between_messages();
+        self.progress.set_hook_waiting(false);
         self.progress.set_down(true);
     }
 
@@ -129,9 +133,9 @@ impl<A: Actor> Run<A> {
             child.wait_for_turn(None, &mut |_| {}).await?;
         }
         loop {
-            let mut is_final = false;
+            let mut end = EndOfRun::default();
             self.running.progress.set_down(false);
-            let ended = self.run_once(&mut is_final).await;
+            let ended = self.run_once(&mut end).await;
             self.drop_state();
             let arrived = self.mailbox.queue().arrived();
             let discards_unread = self.restarts.discards_unread;
@@ -143,12 +147,12 @@ impl<A: Actor> Run<A> {
             let stop_at = self.context.stop_at();
             let delay = match &self.child {
                 Some(child) => {
-                    child.on_ended(ended, is_final, &self.restarts)?;
+                    child.on_ended(ended, end.is_final, &self.restarts)?;
                     self.running.on_down();
                     child.wait_for_turn(stop_at, &mut discard).await?
                 }
                 None => {
-                    let delay = restart_delay(ended, is_final, &mut self.restarts, &self.running.shared)?;
+                    let delay = restart_delay(ended, end, &mut self.restarts, &self.running.shared)?;
                     self.running.on_down();
                     discard(arrived);
                     wait_for_restart(delay, stop_at, &self.exit_guard.status, &self.running.shared).await?;
@@ -160,10 +164,9 @@ impl<A: Actor> Run<A> {
         }
     }
 
-    /// Handles messages until the actor ends or panics. Sets `is_final` if the actor must not restart, because it was
-    /// stopped or its mailbox has closed, even if `stopping` panics afterwards.
-    async fn run_once(&mut self, is_final: &mut bool) -> Ended {
-        let Self { actor, make, context, mailbox, running, exit_guard, child, .. } = self;
+    /// Handles messages until the actor ends or panics.
+    async fn run_once(&mut self, end: &mut EndOfRun) -> Ended {
+        let Self { actor, make, restarts, context, mailbox, running, exit_guard, child } = self;
         let child = child.as_deref();
         let shared = mailbox.shared().clone();
         let serial = mailbox.id().serial();
@@ -177,11 +180,16 @@ impl<A: Actor> Run<A> {
                 };
                 let signals = exit_guard.status.signals.subscribe();
                 let ended = handle_messages(actor, context, mailbox, &running.progress, signals, child).await;
-                *is_final = matches!(ended, Ended::Requested | Ended::Closed);
+                end.is_final = matches!(ended, Ended::Requested | Ended::Closed);
                 if let Some(child) = child {
                     child.on_stopping(&ended);
                 }
-                actor.stopping(context).await;
+                if has_stopping_hook::<A>() && ended != Ended::Closed && end.is_last(&ended, restarts, child) {
+                    // The name stays, so that a successor starts only after the hook has saved the state.
+                    shared.refuse_messages(serial);
+                    running.on_discarded(mailbox.discard(mailbox.queue().arrived()));
+                }
+                run_stopping(pin!(actor.stopping(context)), &running.progress).await;
                 ended
             });
             // Cancelled work is dropped within this block, where a panic is still caught.
@@ -207,18 +215,34 @@ impl<A: Actor> Run<A> {
     }
 }
 
-/// Counts the restart of an actor without a supervisor, and returns its delay. Breaks if the actor does not restart.
-fn restart_delay(
-    ended: Ended,
+/// Facts from before the hook `stopping`, which hold even if it panics.
+#[derive(Default)]
+struct EndOfRun {
+    /// Whether the actor does not restart, whatever the limit of restarts allows.
     is_final: bool,
-    restarts: &mut Restarts,
-    shared: &Shared,
-) -> ControlFlow<Exit, Duration> {
-    if is_final || !restarts.applies_to(&ended) {
+    /// Time for which the limit of restarts was checked.
+    checked_at: Option<Instant>,
+}
+
+impl EndOfRun {
+    /// Returns whether the actor will not restart. It then stays that way.
+    fn is_last(&mut self, ended: &Ended, restarts: &mut Restarts, child: Option<&Child>) -> bool {
+        self.is_final |= !restarts.applies_to(ended);
+        self.is_final
+            || match child {
+                Some(child) => child.must_end(),
+                None => restarts.is_exhausted(*self.checked_at.insert(Instant::now())),
+            }
+    }
+}
+
+/// Counts the restart of an actor without a supervisor, and returns its delay. Breaks if the actor does not restart.
+fn restart_delay(ended: Ended, end: EndOfRun, restarts: &mut Restarts, shared: &Shared) -> ControlFlow<Exit, Duration> {
+    if end.is_final || !restarts.applies_to(&ended) {
         return ControlFlow::Break(ended.into_exit());
     }
     let jitter = shared.choices.fork().f64();
-    match restarts.next(Instant::now(), jitter) {
+    match restarts.next(end.checked_at.unwrap_or_else(Instant::now), jitter) {
         Some(delay) => ControlFlow::Continue(delay),
         None => ControlFlow::Break(Exit::TooManyRestarts(ended.into_reason())),
     }

@@ -114,6 +114,9 @@ impl<A: Actor> Spawn<A> {
     /// Registers a name for the actor in the default scope, before the actor starts. If this method is called several
     /// times, the last name is used.
     ///
+    /// If the name is taken, the actor never starts, so several nodes can try to spawn the same actor. It stops if it later loses
+    /// the name in a [conflict](crate::registry::Registry#conflicts).
+    ///
     /// The node must be [ready](Node::ready). The other nodes receive the name shortly after the spawn, and until then
     /// their calls to it fail with `NotFound`. They can avoid that with
     /// [`Registry::wait_for`](crate::registry::Registry::wait_for).
@@ -122,10 +125,7 @@ impl<A: Actor> Spawn<A> {
     }
 
     /// Registers a name for the actor with further options, before the actor starts. Use it to set metadata, a timeout,
-    /// another scope or [`Register::close_on_loss`].
-    ///
-    /// If the name is taken, the actor never starts, so several nodes can try to spawn the same actor. With
-    /// `close_on_loss`, the actor also stops if it loses its name in a [conflict](crate::registry::Registry#conflicts).
+    /// another scope or [`Register::keep_open_on_loss`].
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -142,7 +142,7 @@ impl<A: Actor> Spawn<A> {
     /// });
     /// let ledger = node
     ///     .spawn(ledger)
-    ///     .register_with(|node, mailbox| node.registry().register(LEDGER, mailbox).close_on_loss())
+    ///     .register_with(|node, mailbox| node.registry().register(LEDGER, mailbox).metadata("euros"))
     ///     .await?;
     /// assert!(ledger.registration().is_some());
     /// # node.shutdown().await;

@@ -157,7 +157,8 @@ async fn keep_name<M: Message>(
     loop {
         let known = || registry.entry(name.clone()).map(|entry| entry.owner);
         let owner = taken_by.take().or_else(known).filter(|owner| *owner != mailbox_id);
-        let mut register = registry.register_id(name.clone(), mailbox_id.clone(), true).metadata(token.clone());
+        let mut register =
+            registry.register_id(name.clone(), mailbox_id.clone(), true).metadata(token.clone()).keep_open_on_loss();
         if let Some(owner) = owner {
             register = register.replace(owner);
         }

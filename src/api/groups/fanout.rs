@@ -58,6 +58,11 @@ impl Request {
         }
     }
 
+    /// Returns whether the members are not known yet.
+    pub(super) fn is_early(&self) -> bool {
+        !self.only_local && self.groups.shared.lacks_groups()
+    }
+
     /// Gives the message its place for each member. `addressed` gets the members of each node, in ascending order.
     pub(super) fn start(self, mode: Mode, addressed: &mut dyn FnMut(&NodeId, &[u64])) -> Result<Fanout, SendError> {
         let Self { groups, group, body, kind, empty, mut except, only_local } = self;

@@ -71,6 +71,9 @@ impl Groups {
 /// # Ok(()) }
 /// ```
 ///
+/// A node that is not [ready](crate::Node::ready) does not know the members, so it first waits for that. If the timeout comes
+/// first, the only result is [`NotReady`](crate::error::SendError::NotReady), with an id of this node that no mailbox has.
+///
 /// # Cancel safety
 /// If the future is dropped before its first poll, nothing is sent. Afterwards, members may receive the request, and
 /// their replies are dropped.
@@ -117,6 +120,11 @@ impl<M: Message, R: Message> Gather<M, R> {
     async fn run(self) -> Vec<(MailboxId, Result<R, CallError>)> {
         let Self { groups, group, mut message, timeout } = self;
         let started = StartedCall::new(collect_timeout(&groups.shared, timeout), None);
+        if groups.shared.lacks_groups()
+            && let Err(error) = groups.shared.groups_known(started.timeout()).await
+        {
+            return vec![(MailboxId::new(groups.shared.id(), 0), Err(error.into()))];
+        }
         let members = groups.members(group);
         // A result that is not replaced belongs to a task that ended with its runtime.
         let unknown = |member: &Address<M>| (member.id().clone(), Err(CallError::Disconnected(member.node().clone())));

@@ -90,6 +90,10 @@ impl Groups {
 /// Returns a [`SendError`] if the message cannot be encoded or is too large, or after the shutdown. No member receives it
 /// then. Skipped members and an empty group are no errors.
 ///
+/// On a node that is not [ready](crate::Node::ready), the message first waits for that, and only then takes its place in the
+/// order. It fails with [`SendError::NotReady`] after [`RegistryConfig::timeout`](crate::config::RegistryConfig::timeout), or at
+/// once without a patience.
+///
 /// # Cancel safety
 /// If the future is dropped before its first poll, nothing is sent. Afterwards, the members for which the message still
 /// waits miss it, and count as skipped.
@@ -145,6 +149,10 @@ impl SendAll {
 
     async fn run(self) -> Result<SendAllReport, SendError> {
         let mode = if self.patience.is_zero() { Mode::Impatient } else { Mode::Patient(self.patience) };
+        if self.request.is_early() {
+            let shared = self.request.groups.shared();
+            shared.groups_known(if mode.waits() { shared.config.registry.timeout } else { Duration::ZERO }).await?;
+        }
         let mut addressed = 0;
         let mut fanout = self.request.start(mode, &mut |_, mailboxes| addressed += mailboxes.len())?;
         if mode.waits() {

@@ -32,6 +32,7 @@ use crate::api::message::types::{Message, decoders, type_info};
 use crate::codec;
 use crate::error::{SendError, TryRecvError, TrySendError};
 use crate::id::{MailboxId, NodeId};
+use crate::session::destinations::Destination;
 use crate::session::mailbox_calls::ReceivedCall;
 use crate::shared::mailboxes::senders::Place;
 use crate::shared::mailboxes::{CloseCause, LocalDelivery, MailboxSink, Queue, QueuedEntry, UndecodableMessage};
@@ -143,8 +144,7 @@ impl<M: Message> Mailbox<M> {
     }
 
     /// Waits for the next message. Returns `None` when all messages have been read and the node is shut down, or when
-    /// the mailbox was closed because it lost its name
-    /// ([`Register::close_on_loss`](crate::registry::Register::close_on_loss)).
+    /// the mailbox was closed because it lost its name in a [conflict](crate::registry::Registry#conflicts).
     ///
     /// # Cancel safety
     /// No message is lost if the future is dropped.
@@ -462,6 +462,12 @@ impl<M: Message> Address<M> {
         Self::of(RawAddress::bound(id, shared, type_info::<M>))
     }
 
+    /// Lets the node also remember a loss of its messages for this name or group.
+    pub(crate) fn found_by(mut self, destination: Option<Destination>) -> Self {
+        self.raw.set_found_by(destination);
+        self
+    }
+
     /// Returns the id of the mailbox.
     pub fn id(&self) -> &MailboxId {
         &self.raw.id
@@ -486,7 +492,7 @@ impl<M: Message> Address<M> {
     /// Returns a copy of this address that is bound to a node, through which it sends.
     #[must_use]
     pub fn bind(&self, node: &crate::Node) -> Self {
-        Self::bound(self.raw.id.clone(), node.shared())
+        Self::bound(self.raw.id.clone(), node.shared()).found_by(self.raw.found_by())
     }
 
     /// Sends a message. Waits for a session with the node of the mailbox, and until the mailbox has room.
@@ -510,7 +516,7 @@ impl<M: Message> Address<M> {
     ///
     /// # Errors
     /// [`SendError`] if the message was not sent. In particular:
-    /// - [`SendError::SessionEnded`] if earlier messages of this address may have been lost. The next send works again.
+    /// - [`SendError::SessionEnded`] if earlier messages to this mailbox or its name may have been lost. The next send works again.
     /// - [`SendError::TooLarge`] if the encoded message exceeds the
     ///   [`max_message_size`](crate::Config::max_message_size) of either node. The limit does not apply to a message
     ///   that is moved within one node.

@@ -132,7 +132,7 @@ pub struct NodeBuilder {
     on_undecodable: Option<UndecodableHook>,
     generation: Option<u64>,
     /// The path, and whether a node must have used it before.
-    vote_dir: Option<(PathBuf, bool)>,
+    vote_dir: Option<PathBuf>,
     #[cfg(feature = "tunnel")]
     tunnels: super::tunnel::TunnelOptions,
     config: Config,
@@ -601,26 +601,10 @@ impl NodeBuilder {
     ///
     /// Each vote is flushed to disk before it is sent. This takes a few small writes per election, and none in between.
     ///
-    /// The start fails if another node uses the directory, or if it does not exist. It is not created automatically,
-    /// because a missing directory may be a volume that is not mounted, and a voter without its votes could elect a
-    /// second leader. For the same reason, do not empty the directory or restore it from a backup.
-    ///
-    /// With an empty directory, the node logs a warning and starts as a voter that has never voted. The mount point of
-    /// a volume that is not mounted is empty too, so use [`existing_vote_dir`](Self::existing_vote_dir) after the first
-    /// start.
+    /// The start fails if another node uses the directory, or if it does not exist. With an empty one, the node logs a warning,
+    /// and [recovers](crate::election::Election#storage) its votes. Never restore the directory from a backup; empty it instead.
     pub fn vote_dir(mut self, path: impl Into<PathBuf>) -> Self {
-        self.vote_dir = Some((path.into(), false));
-        self
-    }
-
-    /// Like [`vote_dir`](Self::vote_dir), for a directory with which the node has started before. Call `vote_dir` only
-    /// when an operator declares the voter as new, and this method for all other starts.
-    ///
-    /// If the directory is empty, the start fails with [`StartError::VoteDir`] and
-    /// [`ElectionError::VoteDirEmpty`](crate::error::ElectionError::VoteDirEmpty). While it is empty at a later time,
-    /// the node does not vote, and [`Node::election`] returns that error on a voter.
-    pub fn existing_vote_dir(mut self, path: impl Into<PathBuf>) -> Self {
-        self.vote_dir = Some((path.into(), true));
+        self.vote_dir = Some(path.into());
         self
     }
 

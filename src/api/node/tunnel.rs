@@ -21,7 +21,7 @@ pub(super) struct TunnelOptions {
 
 impl TunnelOptions {
     /// Checks the settings, and binds the listener.
-    pub(super) fn into_role(self, network: &Network, flags: NodeFlags) -> Result<TunnelRole, StartError> {
+    pub(super) fn role(&self, network: &Network, flags: NodeFlags) -> Result<TunnelRole, StartError> {
         match self.listener {
             Some(_) if flags.not_dialable => Err(StartError::InvalidTunnel {
                 reason: "an outbound-only, hidden or tunnelled node cannot listen for tunnels".to_owned(),

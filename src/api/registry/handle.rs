@@ -7,6 +7,7 @@ use crate::api::node::operation::Operation;
 use crate::api::registry::filter::NameFilter;
 use crate::error::{RegistryError, SendError};
 use crate::names::Name;
+use crate::session::destinations::Destination;
 use crate::shared::Shared;
 use crate::views::names::{NameEntry, NameEvent, NameTable};
 use crate::views::subscription::Subscription;
@@ -64,9 +65,10 @@ use crate::views::subscription::Subscription;
 /// of the older claim resolves the conflict, and all nodes apply the result. While a
 /// [`ConflictResolver`](crate::registry::ConflictResolver) runs, the older claim keeps the name.
 ///
-/// The losing mailbox stays open by default. Its [`Registration`](crate::registry::Registration) reports the loss, and
-/// subscribers receive [`NameChangeReason::Conflict`]. To close the mailbox instead, register it with
-/// [`close_on_loss`](crate::registry::Register::close_on_loss). A claim is lost only after the node of the other claim
+/// The losing mailbox closes: its reader receives the remaining messages, and an actor then stops. Its
+/// [`Registration`](crate::registry::Registration) reports the loss, and subscribers receive [`NameChangeReason::Conflict`]. To
+/// let the mailbox go on without the name, register it with
+/// [`keep_open_on_loss`](crate::registry::Register::keep_open_on_loss). A claim is lost only after the node of the other claim
 /// has confirmed that it still has the name. If the two nodes cannot reach each other, a third node forwards the
 /// request and the response. A node that learns of the loss first shows the loser until it receives the winner, for at
 /// most [`grant_timeout`](crate::config::RegistryConfig::grant_timeout), so subscribers see one change of the owner.
@@ -142,7 +144,9 @@ impl Registry {
         });
         match found.ok_or(RegistryError::NotFound)? {
             Ok(mailbox) if self.shared.is_known_closed(&mailbox) => Err(RegistryError::NotFound),
-            Ok(mailbox) => Ok(Address::bound(mailbox, &self.shared)),
+            Ok(mailbox) => {
+                Ok(Address::bound(mailbox, &self.shared).found_by(Some(Destination::name(self.table.scope(), name))))
+            }
             Err(tag) => Err(RegistryError::TypeMismatch { expected: schema::<M>().tag, found: tag.to_string() }),
         }
     }

@@ -49,7 +49,7 @@ impl Registry {
             metadata: Bytes::new(),
             timeout: self.shared.config.registry.timeout,
             replacing: None,
-            closes_on_loss: false,
+            closes_on_loss: true,
             is_everywhere: false,
         }
     }
@@ -91,7 +91,7 @@ impl Registry {
 /// let node = Node::member("here@127.0.0.1:0", Cookie::generate()).start().await?;
 /// node.ready().await?;
 /// let desk = node.mailbox::<String>();
-/// let register = node.registry().register(DESK, &desk).metadata("zone=b").close_on_loss();
+/// let register = node.registry().register(DESK, &desk).metadata("zone=b");
 /// let registration = register.timeout(Duration::from_secs(3)).everywhere().await?;
 /// assert_eq!(registration.mailbox(), &desk.id());
 /// registration.unregister().await?;
@@ -157,10 +157,10 @@ impl<M> Register<M> {
         self
     }
 
-    /// Closes the mailbox if it loses the name in a [conflict](Registry#conflicts). Its reader receives the remaining
-    /// messages, and further sends fail. By default, the mailbox stays open.
-    pub fn close_on_loss(mut self) -> Self {
-        self.closes_on_loss = true;
+    /// Keeps the mailbox open if it loses the name in a [conflict](Registry#conflicts). By default it closes, so that the two
+    /// owners do not both go on. Use this with [`Registration::lost`], or if the name is only one of several ways to the mailbox.
+    pub fn keep_open_on_loss(mut self) -> Self {
+        self.closes_on_loss = false;
         self
     }
 

@@ -15,9 +15,8 @@ impl Registry {
     /// [`Address::send`](crate::Address::send).
     ///
     /// Each send looks up the name again, so the message goes to the current owner. Messages to different owners are
-    /// not ordered. No state is kept between two sends, so this method never returns
-    /// [`SendError::SessionEnded`]. To detect the loss of earlier messages, keep
-    /// an address and send to it.
+    /// not ordered. After a possible loss of messages to the name, one send fails with [`SendError::SessionEnded`], even if the
+    /// name has another owner by then.
     ///
     /// # Errors
     /// Returns a [`SendError`]. The message was not sent.

@@ -129,7 +129,7 @@ async fn invalid_registration_or_update_is_rejected() {
     assert_eq!(registry.update(DESK, |present| Some(present.clone())).await, Ok(Bytes::new()), "as it was");
 }
 
-/// With `close_on_loss`, the reader receives the remaining messages and then `None`, and further sends fail.
+/// After the loss of a name, the reader receives the remaining messages and then `None`, and further sends fail.
 #[tokio::test(start_paused = true)]
 async fn mailbox_closes_on_name_loss_if_configured() {
     let node = node("a").await;

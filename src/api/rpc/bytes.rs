@@ -134,19 +134,15 @@ impl fmt::Debug for ByteReader {
 ///
 /// ```
 /// use distribute::Bytes;
-/// use distribute::rpc::{RequestStream, StreamSender};
+/// use distribute::rpc::{RequestStream, StreamResult, StreamSender};
 /// use tokio::io::{copy_bidirectional, join};
 /// use tokio::net::TcpStream;
 ///
-/// async fn forward(requests: RequestStream<Bytes>, responses: StreamSender<Bytes>) {
-///     let mut backend = match TcpStream::connect("127.0.0.1:5432").await {
-///         Ok(backend) => backend,
-///         Err(error) => return responses.abort(error),
-///     };
+/// async fn forward(requests: RequestStream<Bytes>, responses: StreamSender<Bytes>) -> StreamResult {
+///     let mut backend = TcpStream::connect("127.0.0.1:5432").await?;
 ///     let mut caller = join(requests.into_reader(), responses.into_writer());
-///     if let Err(error) = copy_bidirectional(&mut caller, &mut backend).await {
-///         eprintln!("connection broke off: {error}");
-///     }
+///     copy_bidirectional(&mut caller, &mut backend).await?;
+///     Ok(())
 /// }
 /// ```
 ///

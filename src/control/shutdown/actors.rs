@@ -1,8 +1,9 @@
 //! The actors of a node during its shutdown.
 
+use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use tokio::time::{sleep, timeout_at};
 
@@ -10,12 +11,16 @@ use crate::event_log::target;
 use crate::session::mailbox_calls::ReceivedCall;
 use crate::shared::Shared;
 use crate::shared::lifecycle::Phase;
-use crate::shared::mailboxes::actors::ActorProgress;
+use crate::shared::mailboxes::actors::{ActorProgress, Stopper};
 use crate::shared::supervisors::Turns;
+use crate::util::clock::now;
 use crate::util::trees::IntoTree;
 
 /// Time in which a peer applies the withdrawal of names and groups, in addition to two round trips.
 const WITHDRAWAL_DELAY: Duration = Duration::from_millis(10);
+
+/// Time in which an idle actor begins its hook.
+const MIN_TURN: Duration = Duration::from_millis(2);
 
 impl Shared {
     /// Waits until the actors have handled the messages that have arrived. Later messages do not count, because an actor
@@ -48,7 +53,9 @@ impl Shared {
     /// Returns the running actors that stop in [`Phase::StopActors`].
     fn actors_to_stop(&self) -> Vec<(u64, Arc<ActorProgress>)> {
         let actors = self.mailboxes.actors.backlogs().into_iter().map(|(mailbox, actor, _)| (mailbox, actor));
-        actors.filter(|(_, actor)| actor.stops_before_node && !actor.awaits_drain() && !actor.is_down()).collect()
+        actors
+            .filter(|(_, actor)| actor.stopper != Stopper::EndOfNode && !actor.awaits_drain() && !actor.is_down())
+            .collect()
     }
 
     /// Waits for the messages that peers have sent before they received the withdrawal.
@@ -61,19 +68,21 @@ impl Shared {
         }
     }
 
-    /// Stops the supervision trees, and then the other actors that have a hook `stopping`.
+    /// Stops the supervision trees and the other actors that have a hook `stopping`, in the reverse order of their starts.
     pub(super) async fn stop_actors(&self, turns: Turns) {
         let deadline = turns.deadline;
         self.lifecycle.enter(Phase::StopActors, deadline);
         if !self.actors_to_stop().is_empty() {
             self.lifecycle.reopen(deadline);
         }
+        let mut remaining = self.actors_to_stop();
+        let supervised = remaining.iter().filter(|(_, actor)| actor.stopper == Stopper::Supervisor);
+        let last_child = supervised.map(|(_, actor)| actor.start).max();
+        remaining.retain(|(_, actor)| last_child.is_some_and(|last| actor.start > last));
+        self.begin_stops(&mut remaining, turns).await;
         self.wait_until(turns.unordered_from, self.stop_trees(turns)).await;
-        let remaining = self.actors_to_stop();
-        for (mailbox, _) in &remaining {
-            self.mailboxes.untrack(*mailbox);
-            self.shut_mailbox(*mailbox);
-        }
+        let mut remaining = self.actors_to_stop();
+        self.begin_stops(&mut remaining, turns).await;
         let ended = async {
             for (_, actor) in &remaining {
                 actor.ended().await;
@@ -83,6 +92,21 @@ impl Shared {
             let late = self.actors_to_stop();
             let types: BTreeSet<_> = late.iter().map(|(_, actor)| actor.type_name).into_tree();
             tracing::warn!(target: target::NODE, actors = late.len(), ?types, "actors still running at shutdown timeout");
+        }
+    }
+
+    /// Closes one mailbox after the other, so that a hook still reaches the actors that have started earlier. Actors with a
+    /// running handler delay the others by an eighth of the time in all.
+    async fn begin_stops(&self, actors: &mut [(u64, Arc<ActorProgress>)], turns: Turns) {
+        actors.sort_unstable_by_key(|(_, actor)| Reverse(actor.start));
+        let after = |eighths: u32| -> Instant { now() + turns.deadline.saturating_duration_since(now()) / 8 * eighths };
+        let (patient_until, ordered_until) = (after(1), after(2));
+        for (mailbox, actor) in actors {
+            self.mailboxes.untrack(*mailbox);
+            self.shut_mailbox(*mailbox);
+            if now() < ordered_until {
+                self.wait_until(patient_until.max(now() + MIN_TURN), actor.hook_waits()).await;
+            }
         }
     }
 

@@ -35,10 +35,14 @@ impl Election {
         }
         self.is_campaigning = true;
         if matches!(self.role, Role::Follower) {
-            // An existing leader's heartbeat arrives within this delay.
-            let delay = self.context.params.heartbeat + self.random_delay(self.context.params.timeout / 2);
-            self.schedule_pre_vote(delay, now);
+            self.schedule_first_pre_vote(now);
         }
+    }
+
+    pub(super) fn schedule_first_pre_vote(&mut self, now: Time) {
+        // An existing leader's heartbeat arrives within this delay.
+        let delay = self.context.params.heartbeat + self.random_delay(self.context.params.timeout / 2);
+        self.schedule_pre_vote(delay, now);
     }
 
     /// Asks the other voters whether they would vote for this node, unless it may not become a candidate now.

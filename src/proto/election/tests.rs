@@ -14,7 +14,7 @@ const HEARTBEAT: Duration = Duration::from_millis(250);
 const LEASE: Duration = Duration::from_millis(1500);
 
 fn params() -> Params {
-    Params::new(HEARTBEAT, LEASE, 10_000, Duration::ZERO)
+    Params { is_first_start: true, ..Params::new(HEARTBEAT, LEASE, 10_000, Duration::ZERO) }
 }
 
 fn name(local: char) -> NodeName {

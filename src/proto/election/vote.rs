@@ -98,7 +98,7 @@ impl Election {
         if store.is_diskless || store.writing.is_some() || store.stored.as_ref() == Some(&self.vote) {
             return;
         }
-        if store.retry_at.is_some_and(|at| now < at) {
+        if self.blank.is_some() || store.retry_at.is_some_and(|at| now < at) {
             return;
         }
         store.writing = Some(self.vote.clone());

@@ -9,10 +9,13 @@ use super::{Content, Outbox, QueuedMessage};
 use crate::error::DisconnectReason;
 use crate::proto::flow::{BlockedSendId, BroadcastCounts};
 use crate::session::fates::{Fate, Fates, LazyFates};
+use crate::session::lane::Lane;
 
 /// State of an ended session that the next one with the same peer needs.
 #[derive(Debug)]
 pub(crate) struct Leftover {
+    /// Whether accepted messages or requests were not written.
+    pub(crate) has_dropped: bool,
     pub(crate) counts: BroadcastCounts,
     /// Broadcasts that have waited for the connection of the next session, with their recipients, oldest first.
     pub(crate) unsent: Vec<(Arc<BlockedBroadcast>, Vec<u64>)>,
@@ -139,6 +142,7 @@ impl Outbox {
     /// Drops the blocked messages of an ended session.
     pub(super) fn end_blocked(&mut self, reason: DisconnectReason) -> Leftover {
         self.push_released();
+        let has_dropped = self.held.used() > 0 || self.filled().any(|lane| lane != Lane::Directory);
         // The dial of an idle session has found that the peer wants a new one.
         let has_successor = reason == DisconnectReason::EndedByPeer && !self.flows.is_connected();
         let mut unsent = BTreeMap::new();
@@ -154,6 +158,6 @@ impl Outbox {
         let broadcasts = self.broadcasts.take().unwrap_or_default();
         self.skipped += broadcasts.in_flight();
         broadcasts.end();
-        Leftover { counts: self.flows.take_counts(), unsent: unsent.into_values().collect() }
+        Leftover { has_dropped, counts: self.flows.take_counts(), unsent: unsent.into_values().collect() }
     }
 }

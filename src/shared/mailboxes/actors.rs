@@ -13,6 +13,7 @@ use crate::util::sync::{LazyNotify, lock};
 pub(crate) struct Actors {
     running: Mutex<BySerial<Arc<ActorProgress>>>,
     is_rejecting_calls: AtomicBool,
+    started: AtomicU64,
 }
 
 impl Actors {
@@ -21,13 +22,15 @@ impl Actors {
         serial: u64,
         mailbox: Arc<dyn MailboxSink>,
         type_name: &'static str,
-        stops_before_node: bool,
+        stopper: Stopper,
     ) -> Arc<ActorProgress> {
         let progress = Arc::new(ActorProgress {
             serial,
             mailbox,
             type_name,
-            stops_before_node,
+            stopper,
+            start: self.started.fetch_add(1, Ordering::Relaxed),
+            is_hook_waiting: AtomicBool::new(false),
             handled: AtomicU64::new(0),
             current_call: AtomicUsize::new(0),
             changed: LazyNotify::default(),
@@ -68,13 +71,26 @@ impl Actors {
     }
 }
 
+/// What stops an actor at a shutdown.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Stopper {
+    Supervisor,
+    /// The node, while it still runs, because the actor has a hook `stopping`.
+    Node,
+    /// The actor handles messages until the node has stopped.
+    EndOfNode,
+}
+
 /// Progress of one actor through its mailbox.
 pub(crate) struct ActorProgress {
     pub(crate) serial: u64,
     mailbox: Arc<dyn MailboxSink>,
     pub(crate) type_name: &'static str,
-    /// Whether the actor has a supervisor or a hook `stopping`. Other actors handle messages until the node has stopped.
-    pub(crate) stops_before_node: bool,
+    pub(crate) stopper: Stopper,
+    /// Number of the actors that have started before it.
+    pub(crate) start: u64,
+    /// Whether its hook `stopping` has begun, and has had to wait.
+    is_hook_waiting: AtomicBool,
     /// Number of messages that were handled or skipped.
     handled: AtomicU64,
     /// Address of the call of the last message that the actor has read, or 0.
@@ -157,6 +173,16 @@ impl ActorProgress {
     /// Waits until the actor has ended, or awaits a drain.
     pub(crate) async fn ended(&self) {
         self.caught_up(u64::MAX).await;
+    }
+
+    pub(crate) fn set_hook_waiting(&self, is_waiting: bool) {
+        self.is_hook_waiting.store(is_waiting, Ordering::SeqCst);
+        self.changed.notify();
+    }
+
+    /// Waits until the hook `stopping` waits, or until the actor has [ended](Self::ended).
+    pub(crate) async fn hook_waits(&self) {
+        self.changed.wait_until(|| self.is_hook_waiting.load(Ordering::SeqCst) || !self.is_behind(u64::MAX)).await;
     }
 
     /// Returns whether a drain must wait for the actor to handle its first `messages` messages.

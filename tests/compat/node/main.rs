@@ -26,6 +26,7 @@ mod request_streams;
 mod shapes;
 mod stored;
 mod stores;
+mod stream_ends;
 mod supervisors;
 mod timers;
 mod traffic;

@@ -78,7 +78,10 @@ pub(crate) async fn run(node: &Node, words: &[&str]) -> Result {
 
 async fn serve(node: &Node) -> Result<()> {
     node.handle(ECHO, std::future::ready)?;
-    node.handle_stream(REPEAT, |invoice, mut responses| async move { responses.send(invoice).await.unwrap() })?;
+    node.handle_stream(REPEAT, |invoice, mut responses| async move {
+        responses.send(invoice).await.unwrap();
+        crate::stream_ends::complete()
+    })?;
     let mut desk = node.mailbox();
     node.registry().register(DESK, &desk).await?;
     tokio::spawn(async move {

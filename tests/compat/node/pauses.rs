@@ -102,6 +102,7 @@ fn serve(node: &Node) -> Result<()> {
     node.handle_stream(DOWNLOAD, |(), mut chunks| async move {
         let chunk = Bytes::from(vec![7; CHUNK_SIZE]);
         while chunks.send(chunk.clone()).await.is_ok() {}
+        crate::stream_ends::complete()
     })?;
     Ok(())
 }

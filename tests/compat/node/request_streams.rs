@@ -4,7 +4,7 @@ use std::assert_matches;
 use std::time::Duration;
 
 use distribute::error::CallError;
-use distribute::rpc::{RequestStream, StreamSender};
+use distribute::rpc::{RequestStream, StreamResult, StreamSender};
 use distribute::{Bytes, Node, NodeName};
 use serde_json::Value;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -22,24 +22,27 @@ trait Pipes {
         Some(received.len())
     }
 
-    async fn echo(&self, requests: RequestStream<Bytes>, responses: StreamSender<Bytes>) {
+    async fn echo(&self, requests: RequestStream<Bytes>, responses: StreamSender<Bytes>) -> StreamResult {
         echo(requests, responses).await;
+        crate::stream_ends::complete()
     }
 
-    async fn close_first(&self, requests: RequestStream<Bytes>, responses: StreamSender<Bytes>) {
+    async fn close_first(&self, requests: RequestStream<Bytes>, responses: StreamSender<Bytes>) -> StreamResult {
         let mut responses = responses.into_writer();
         responses.write_all(b"bye").await.unwrap();
         responses.shutdown().await.unwrap();
         requests.into_reader().read_to_end(&mut Vec::new()).await.unwrap();
+        crate::stream_ends::complete()
     }
 
-    async fn abort(&self, responses: StreamSender<Bytes>) {
-        responses.abort("deliberate abort");
+    async fn abort(&self, responses: StreamSender<Bytes>) -> StreamResult {
+        crate::stream_ends::break_off(responses, "deliberate abort")
     }
 
-    async fn too_large(&self, responses: StreamSender<Bytes>) {
+    async fn too_large(&self, responses: StreamSender<Bytes>) -> StreamResult {
         let mut responses = responses;
         responses.send(vec![0; 17 << 20].into()).await.unwrap_err();
+        crate::stream_ends::complete()
     }
 }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use distribute::error::ShapesError;
 use distribute::message::{Envelope, Shapes};
-use distribute::rpc::{RequestStream, StreamSender};
+use distribute::rpc::{RequestStream, StreamResult, StreamSender};
 use distribute::{Bytes, Message, Name, Node};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -103,7 +103,7 @@ fn ledger() -> Box<Ledger> {
 #[allow(dead_code, reason = "only the shapes are used")]
 trait Office {
     async fn book(&self, name: String, within: Duration) -> std::result::Result<Ticket, (char, f64)>;
-    async fn print(&self, tickets: RequestStream<Vec<Ticket>>, pages: StreamSender<Option<Bytes>>);
+    async fn print(&self, tickets: RequestStream<Vec<Ticket>>, pages: StreamSender<Option<Bytes>>) -> StreamResult;
 }
 
 fn shapes<M: Message>() -> Shapes {

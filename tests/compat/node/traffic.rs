@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use distribute::error::CallError;
 use distribute::gossip::Publication;
-use distribute::rpc::StreamSender;
+use distribute::rpc::{StreamResult, StreamSender};
 use distribute::trace::TraceContext;
 use distribute::{
     Address, Bytes, CallContext, Group, Mailbox, Message, Method, Node, NodeName, ReplyTo, Subscription, Topic,
@@ -26,10 +26,10 @@ pub(crate) const SIZES: [usize; 5] = [0, 100, 5_000, 200_000, 3 << 20];
 trait Peer {
     async fn echo(&self, payload: Bytes) -> (NodeName, Bytes);
     async fn trace(&self) -> Option<String>;
-    async fn count(&self, end: u64, numbers: StreamSender<u64>);
-    async fn sizes(&self, payloads: StreamSender<Bytes>);
+    async fn count(&self, end: u64, numbers: StreamSender<u64>) -> StreamResult;
+    async fn sizes(&self, payloads: StreamSender<Bytes>) -> StreamResult;
     /// Sends one item, and runs until the call is cancelled.
-    async fn hang(&self, started: StreamSender<()>);
+    async fn hang(&self, started: StreamSender<()>) -> StreamResult;
     async fn wait_until_cancelled(&self);
     /// Returns the address of a new mailbox.
     async fn sink(&self) -> Address<Note>;
@@ -51,19 +51,21 @@ impl Peer for Server {
         CallContext::current()?.trace().map(|trace| trace.to_string())
     }
 
-    async fn count(&self, end: u64, mut numbers: StreamSender<u64>) {
+    async fn count(&self, end: u64, mut numbers: StreamSender<u64>) -> StreamResult {
         for number in 0..end {
             numbers.send(number).await.unwrap();
         }
+        crate::stream_ends::complete()
     }
 
-    async fn sizes(&self, mut payloads: StreamSender<Bytes>) {
+    async fn sizes(&self, mut payloads: StreamSender<Bytes>) -> StreamResult {
         for size in SIZES {
             payloads.send(payload(size)).await.unwrap();
         }
+        crate::stream_ends::complete()
     }
 
-    async fn hang(&self, mut started: StreamSender<()>) {
+    async fn hang(&self, mut started: StreamSender<()>) -> StreamResult {
         struct Notify<'a>(&'a Semaphore);
         impl Drop for Notify<'_> {
             fn drop(&mut self) {

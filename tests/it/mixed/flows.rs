@@ -328,6 +328,7 @@ fn serve(node: &Node, all: &Flows) -> Outcome {
             while let Some(value) = flow.next(&mut numbers).await {
                 values.send(value).await.unwrap();
             }
+            Ok(())
         }
     })?;
     let flows = all.clone();
@@ -340,6 +341,7 @@ fn serve(node: &Node, all: &Flows) -> Outcome {
                 reader.read_exact(&mut value).await.unwrap();
                 flow.consume(value.into()).await;
             }
+            Ok(())
         }
     })?;
     Ok(())

@@ -215,3 +215,26 @@ async fn restarted_node_connects_directly_again_at_once() {
         a.shutdown().await;
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn homes_reach_each_other_soon_after_their_relay_has_moved() {
+    const RELAY: &str = "cloud@relay.test";
+    let world = World::new(560);
+    let start_relay = async |host| {
+        world.network.set_dns("relay.test", &[ip(host)]);
+        world.node_at(RELAY, ip(host)).await
+    };
+    let start_home = async |name, nat| {
+        let host = world.network.nat(ip(nat), Nat::hard()).host(private(2));
+        let node = world.builder_on(&host, name).outbound_only().join(RELAY).start().await.unwrap();
+        serve(&node);
+        node
+    };
+    let _relay = start_relay(1).await;
+    let (a, b) = (start_home("a", HOME).await, start_home("b", OFFICE).await);
+    within(secs(30), reach(&a, &b)).await;
+    world.network.kill(ip(1));
+    let relay = start_relay(2).await;
+    within(secs(60), relay.membership().wait_for_alive(3)).await.unwrap();
+    within(secs(10), async { tokio::join!(reach(&a, &b), reach(&b, &a)) }).await;
+}

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use distribute::error::CallError;
-use distribute::rpc::StreamSender;
+use distribute::rpc::{StreamResult, StreamSender};
 use distribute::{Effect, Group, Method, Node};
 use kit::log::Log;
 use kit::{World, retype};
@@ -51,7 +51,7 @@ pub(super) mod old {
         async fn ping(&self) -> String;
         async fn refund(&self, id: u32) -> String;
         async fn place(&self, order: Order) -> usize;
-        async fn receipts(&self, receipts: StreamSender<Receipt>);
+        async fn receipts(&self, receipts: StreamSender<Receipt>) -> StreamResult;
         async fn total(&self) -> Result<Total, String>;
     }
 
@@ -80,8 +80,9 @@ pub(super) mod old {
             self.count(order.items.len())
         }
 
-        async fn receipts(&self, mut receipts: StreamSender<Receipt>) {
+        async fn receipts(&self, mut receipts: StreamSender<Receipt>) -> StreamResult {
             receipts.send(Receipt { id: 1, cents: 2 }).await.unwrap();
+            Ok(())
         }
 
         async fn total(&self) -> Result<Total, String> {
@@ -132,7 +133,7 @@ pub(super) mod new {
         async fn ping(&self, echo: Option<uuid::Uuid>) -> String;
         async fn refund(&self, id: u32, reason: String) -> String;
         async fn place(&self, order: Order) -> usize;
-        async fn receipts(&self, receipts: StreamSender<Receipt>);
+        async fn receipts(&self, receipts: StreamSender<Receipt>) -> StreamResult;
         async fn total(&self) -> Result<Total, String>;
     }
 
@@ -161,8 +162,9 @@ pub(super) mod new {
             self.count(order.items.len())
         }
 
-        async fn receipts(&self, mut receipts: StreamSender<Receipt>) {
+        async fn receipts(&self, mut receipts: StreamSender<Receipt>) -> StreamResult {
             receipts.send(Receipt { id: 1, cents: 2 }).await.unwrap();
+            Ok(())
         }
 
         async fn total(&self) -> Result<Total, String> {

@@ -3,7 +3,7 @@
 use distribute::__companion::bare_envelope;
 use distribute::error::CodecError;
 use distribute::message::Envelope;
-use distribute::rpc::{RequestStream, StreamSender};
+use distribute::rpc::{RequestStream, StreamResult, StreamSender};
 use distribute::{Address, Bytes, Group, Message};
 use kit::World;
 use serde::{Deserialize, Serialize};
@@ -59,10 +59,11 @@ async fn messages_and_broadcasts_keep_their_order() {
 
 #[distribute::service]
 trait Events {
-    async fn echo(&self, mut requests: RequestStream<Renamed>, mut responses: StreamSender<Renamed>) {
+    async fn echo(&self, mut requests: RequestStream<Renamed>, mut responses: StreamSender<Renamed>) -> StreamResult {
         while let Some(event) = requests.next().await {
             responses.send(event.unwrap()).await.unwrap();
         }
+        Ok(())
     }
 
     async fn pair(&self, left: Value, right: Value) -> Value {
@@ -84,7 +85,7 @@ impl Events for () {}
 
 #[distribute::service(name = "Events")]
 trait Edited {
-    async fn echo(&self, requests: RequestStream<Event>, responses: StreamSender<Event>);
+    async fn echo(&self, requests: RequestStream<Event>, responses: StreamSender<Event>) -> StreamResult;
     async fn pair(&self, right: Value, left: Value) -> Value;
     async fn one(&self, limit: Option<u8>, value: Value) -> Value;
     async fn two(&self, value: Value) -> Value;

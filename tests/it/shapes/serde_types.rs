@@ -9,7 +9,7 @@ use std::path::PathBuf;
 
 use chrono::{DateTime, Utc};
 use distribute::Message;
-use distribute::rpc::StreamSender;
+use distribute::rpc::{StreamResult, StreamSender};
 use kit::World;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
@@ -57,8 +57,9 @@ trait Events {
         Id(user.0 + 1, PhantomData)
     }
 
-    async fn ids(&self, first: Uuid, mut ids: StreamSender<Uuid>) {
+    async fn ids(&self, first: Uuid, mut ids: StreamSender<Uuid>) -> StreamResult {
         ids.send(first).await.unwrap();
+        Ok(())
     }
 
     #[allow(clippy::too_many_arguments)]

@@ -4,7 +4,7 @@ use std::assert_matches;
 
 use distribute::error::{CallError, SendError};
 use distribute::message::Envelope;
-use distribute::rpc::StreamSender;
+use distribute::rpc::{StreamResult, StreamSender};
 use distribute::{Effect, Group, Message, Method, Topic};
 use kit::World;
 use kit::log::Log;
@@ -32,14 +32,16 @@ trait Reports {
         report()
     }
 
-    async fn many(&self, mut reports: StreamSender<Report>) {
+    async fn many(&self, mut reports: StreamSender<Report>) -> StreamResult {
         reports.send(Report(None)).await.unwrap();
         assert_matches!(reports.send(report()).await, Err(SendError::Codec(_)));
+        Ok(())
     }
 
-    async fn recovering(&self, mut reports: StreamSender<Report>) {
+    async fn recovering(&self, mut reports: StreamSender<Report>) -> StreamResult {
         reports.send(report()).await.unwrap_err();
         reports.send(Report(None)).await.unwrap();
+        Ok(())
     }
 }
 

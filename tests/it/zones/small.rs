@@ -57,6 +57,7 @@ fn serve(server: &Node, zone: usize, workers: u32, time: Duration, counts: Arc<M
             }
             job.await;
             let _ = responses.send(()).await;
+            Ok(())
         }
     });
     served.unwrap();

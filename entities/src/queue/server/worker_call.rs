@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use distribute::error::SendError;
-use distribute::rpc::{RequestStream, StreamSender};
+use distribute::rpc::{RequestStream, StreamResult, StreamSender};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
@@ -22,26 +22,25 @@ pub(super) async fn serve(
     open: Open,
     mut requests: RequestStream<FromWorker>,
     mut responses: StreamSender<ToWorker>,
-) {
+) -> StreamResult {
     let worker = match Attached::new(&server, open).await {
         Ok(worker) => worker,
-        Err(refusal) => return drop(responses.send(refusal).await),
+        Err(refusal) => return Ok(responses.send(refusal).await?),
     };
-    if responses.send(ToWorker::Welcome).await.is_err() {
-        return;
-    }
+    responses.send(ToWorker::Welcome).await?;
     // The worker reads no responses while it waits for this node to read, so neither half may wait for the other.
     tokio::select! {
         biased;
         () = worker.shared.host.lease_ended() => worker.detach(Departure::Suspended),
         departure = worker.read(&mut requests) => worker.detach(departure),
-        _ = worker.write(&mut responses) => return,
+        _ = worker.write(&mut responses) => return Ok(()),
     }
     tokio::select! {
         biased;
         () = worker.shared.host.lease_ended() => {}
         () = worker.saved() => {}
     }
+    Ok(())
 }
 
 /// A worker in the window of its consumer. Dropping it counts as the loss of its call.

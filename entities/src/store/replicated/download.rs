@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use distribute::Bytes;
-use distribute::rpc::StreamSender;
+use distribute::rpc::{StreamResult, StreamSender};
 use sha2::{Digest, Sha256};
 use tokio::fs::File;
 use tokio::sync::mpsc;
@@ -28,7 +28,11 @@ use crate::store::voters::backup::{BACKUP_INTERVAL, BackupItem};
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Handles the call. The work has a task of its own, because a cancelled copy keeps its space on the disk until it ends.
-pub(super) async fn serve(client: Arc<Client>, voter: Option<Arc<Voter>>, mut stream: StreamSender<BackupItem>) {
+pub(super) async fn serve(
+    client: Arc<Client>,
+    voter: Option<Arc<Voter>>,
+    mut stream: StreamSender<BackupItem>,
+) -> StreamResult {
     let (sender, mut items) = mpsc::channel(1);
     tokio::spawn(async move {
         if let Err(error) = produce(&client, voter.as_deref(), &sender).await {
@@ -40,14 +44,12 @@ pub(super) async fn serve(client: Arc<Client>, voter: Option<Arc<Voter>>, mut st
     loop {
         let item = match timeout(BACKUP_INTERVAL, items.recv()).await {
             Ok(Some(item)) => item,
-            Ok(None) => return,
+            Ok(None) => return Ok(()),
             Err(_) if has_started => continue,
             Err(_) => BackupItem::Preparing,
         };
         has_started |= matches!(item, BackupItem::Start { .. });
-        if stream.send(item).await.is_err() {
-            return;
-        }
+        stream.send(item).await?;
     }
 }
 

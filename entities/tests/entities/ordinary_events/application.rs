@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime};
 use distribute::actor::Strategy;
 use distribute::guest::{GATE, Gate, Revocations};
 use distribute::node::{SessionChange, SessionEvent};
-use distribute::rpc::StreamSender;
+use distribute::rpc::{StreamResult, StreamSender};
 use distribute::{Error, Group, Message, Method, Node, Restart};
 use distribute_entities::store::Store;
 use distribute_entities::{Entities, EntityContext, Job, LocalOutbox, MemoryStore, Queue, Queues, WatchEvent, entity};
@@ -37,7 +37,7 @@ pub(super) const FAULTY: Id = Id::MAX - 1;
 #[distribute::service]
 trait Till {
     async fn sell(&self, id: Id);
-    async fn list(&self, id: Id, lines: StreamSender<u8>);
+    async fn list(&self, id: Id, lines: StreamSender<u8>) -> StreamResult;
 }
 
 impl Till for Ledger {
@@ -46,12 +46,13 @@ impl Till for Ledger {
         sleep(millis(700)).await;
     }
 
-    async fn list(&self, id: Id, mut lines: StreamSender<u8>) {
+    async fn list(&self, id: Id, mut lines: StreamSender<u8>) -> StreamResult {
         self.start(Row::Streams, id);
         for line in 0..3 {
             sleep(millis(500)).await;
             let _ = lines.send(line).await;
         }
+        Ok(())
     }
 }
 

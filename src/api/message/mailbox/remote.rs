@@ -40,6 +40,7 @@ impl RawAddress {
     }
 
     pub(super) fn try_send_remotely(&self, shared: &Shared, unsent: &dyn AnyUnsent) -> Result<(), SendError> {
+        self.check_losses(shared)?;
         let outcome = unsent.with_body(|body, format| {
             SendError::check_size(body.len(), shared.config.max_message_size)?;
             self.offer(shared, Offer { body, format, wait: false, needs_connection: false, call: None })
@@ -60,6 +61,9 @@ impl RawAddress {
         deadline: Option<Instant>,
         call: Option<&RemoteCall>,
     ) -> Result<Option<()>, SendError> {
+        if call.is_none() {
+            self.check_losses(shared)?;
+        }
         if deadline.is_some() && self.is_outdated(shared) {
             // The error of the dial says more than the end of a session, and an idle session may have a successor.
             let reached = Box::pin(until(shared, deadline, shared.reach(self.node().clone(), false))).await;
@@ -108,7 +112,7 @@ impl RawAddress {
                         if waiting.cancel_send() || waiting.accepted().await.is_err() {
                             return Err(self.not_connected(error));
                         }
-                        self.accepted(waiting.session());
+                        self.accepted(waiting.session(), call);
                         return Ok(Some(()));
                     }
                     let outcome = match until(shared, deadline, waiting.accepted()).await {
@@ -118,13 +122,16 @@ impl RawAddress {
                     };
                     match outcome {
                         Ok(()) => {
-                            self.accepted(waiting.session());
+                            self.accepted(waiting.session(), call);
                             return Ok(Some(()));
                         }
                         Err(refused) => self.refused(waiting.session(), refused, has_sent)?,
                     }
                 }
                 None => {}
+            }
+            if call.is_none() {
+                self.check_losses(shared)?;
             }
             let needs_connection = deadline.is_some();
             let offer =
@@ -144,7 +151,7 @@ impl RawAddress {
                     if let Some(call) = call {
                         call.offer_to(&session);
                     }
-                    self.remember(session, |_| Ok(result))?
+                    self.remember(session, call, |_| Ok(result))?
                 }
                 // The session has not taken the message, and this offer finds the reason.
                 (Err(_), Some(Ok(session))) => self.offer_first(session, offer)?,
@@ -181,7 +188,9 @@ impl RawAddress {
         if let Some(sent_in) = &mut *cached {
             let refused = match sent_in.offer(self.id.serial(), self.kind, offer)? {
                 Ok(taken) => {
-                    sent_in.has_sent |= matches!(taken, SendOutcome::Accepted);
+                    if offer.call.is_none() && matches!(taken, SendOutcome::Accepted) {
+                        self.on_sent(sent_in);
+                    }
                     return Ok(Some(taken));
                 }
                 Err(refused) => refused,
@@ -211,30 +220,23 @@ impl RawAddress {
         if session.peer != *self.node() {
             return Err(SendError::other_generation(self.node(), &session.peer));
         }
-        self.remember(session, |sent_in| sent_in.offer(self.id.serial(), self.kind, offer))
+        self.remember(session, offer.call, |sent_in| sent_in.offer(self.id.serial(), self.kind, offer))
     }
 
     /// Makes a session the current one of this address, if it takes the offer. Returns `None` if it is closing.
     fn remember(
         &self,
         session: Arc<Session>,
+        call: Option<&RemoteCall>,
         offer: impl FnOnce(&SentIn) -> Result<Result<SendOutcome, SendRejection>, SendError>,
     ) -> Result<Option<SendOutcome>, SendError> {
         let schema = session.messages().declare(&(self.kind)().schema).ok_or(SendError::TooManyTypes)?;
         // Locked until the session is stored, before another task can send with this address.
         let mut cached = lock(&self.sent_in().last);
-        let mut sent_in = SentIn { schema, session, has_sent: false };
+        let sent_in = SentIn { schema, session, has_sent: false, is_counted: false };
         match offer(&sent_in)? {
             Ok(taken) => {
-                sent_in.has_sent = matches!(taken, SendOutcome::Accepted);
-                match &mut *cached {
-                    Some(before) if Arc::ptr_eq(&before.session, &sent_in.session) => {
-                        before.has_sent |= sent_in.has_sent
-                    }
-                    // The earlier session has ended, and the next send must report that.
-                    Some(before) if before.has_sent => {}
-                    _ => *cached = Some(sent_in),
-                }
+                self.store(&mut cached, sent_in, call.is_none() && matches!(taken, SendOutcome::Accepted));
                 Ok(Some(taken))
             }
             Err(refused) => {
@@ -250,17 +252,32 @@ impl RawAddress {
     }
 
     /// Records that a waiting message was accepted.
-    fn accepted(&self, session: &Arc<Session>) {
-        let mut cached = lock(&self.sent_in().last);
-        match &mut *cached {
-            Some(sent_in) if Arc::ptr_eq(&sent_in.session, session) => sent_in.has_sent = true,
+    fn accepted(&self, session: &Arc<Session>, call: Option<&RemoteCall>) {
+        // The schema was already declared when the message was offered.
+        let schema = session.messages().declare(&(self.kind)().schema).unwrap_or_default();
+        let sent_in = SentIn { session: session.clone(), schema, has_sent: false, is_counted: false };
+        self.store(&mut lock(&self.sent_in().last), sent_in, call.is_none());
+    }
+
+    fn store(&self, cached: &mut Option<SentIn>, mut new: SentIn, has_sent: bool) {
+        let sent_in = match cached {
+            Some(before) if Arc::ptr_eq(&before.session, &new.session) => before,
             // The earlier session has ended, and the next send must report that.
-            Some(before) if before.has_sent && before.session.is_closing() => {}
-            _ => {
-                // The schema was already declared when the message was offered.
-                let schema = session.messages().declare(&(self.kind)().schema).unwrap_or_default();
-                *cached = Some(SentIn { session: session.clone(), schema, has_sent: true });
-            }
+            Some(before) if before.has_sent && before.session.is_closing() => &mut new,
+            _ => cached.insert(new),
+        };
+        if has_sent {
+            self.on_sent(sent_in);
+        }
+    }
+
+    #[inline]
+    fn on_sent(&self, sent_in: &mut SentIn) {
+        if !std::mem::replace(&mut sent_in.has_sent, true)
+            && let Some(shared) = &self.shared
+        {
+            sent_in.is_counted = true;
+            shared.on_sent(&sent_in.session, &self.destinations());
         }
     }
 
@@ -276,8 +293,12 @@ impl RawAddress {
                 self.sent_in().has_session_ended.store(true, Ordering::Relaxed);
                 // Another sender may have reported the end of the session, and may have sent in the next one since.
                 let ended = lock(&self.sent_in().last).take_if(|sent_in| Arc::ptr_eq(&sent_in.session, session));
-                if !has_sent && !ended.is_some_and(|sent_in| sent_in.has_sent) {
+                if !has_sent && !ended.as_ref().is_some_and(|sent_in| sent_in.has_sent) {
                     return Ok(());
+                }
+                self.sent_in().has_reported.store(true, Ordering::Relaxed);
+                if let Some(shared) = self.shared.as_ref().filter(|_| ended.is_some_and(|it| it.is_counted)) {
+                    shared.on_loss_reported(session, &self.destinations());
                 }
                 SendError::SessionEnded(self.node().clone())
             }

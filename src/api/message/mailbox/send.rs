@@ -40,7 +40,10 @@ impl RawAddress {
                 unsent.set_encoded(body);
                 Ok(false)
             }
-            (None, Some(shared)) if shared.is_own(self.node()) => Ok(self.try_send_locally(shared, unsent).is_ok()),
+            (None, Some(shared)) if shared.is_own(self.node()) => {
+                self.check_local_losses(shared)?;
+                Ok(self.try_send_locally(shared, unsent).is_ok())
+            }
             (None, _) => Ok(false),
         }
     }
@@ -64,6 +67,7 @@ impl RawAddress {
         let shared = self.shared.as_ref().ok_or(SendError::Unbound)?;
         // An address that has sent to another node does not belong to this one, so the comparison can be skipped.
         if self.sent_in.get().is_none() && shared.is_own(self.node()) {
+            self.check_local_losses(shared)?;
             self.send_locally(shared, unsent, None, None).await?;
         } else {
             self.send_remotely(shared, unsent, None, None).await?;
@@ -75,6 +79,7 @@ impl RawAddress {
     pub(super) fn try_send(&self, unsent: &mut dyn AnyUnsent) -> Sent {
         let shared = self.shared.as_ref().ok_or(SendError::Unbound)?;
         if shared.is_own(self.node()) {
+            self.check_local_losses(shared)?;
             self.try_send_locally(shared, unsent)
         } else {
             self.try_send_remotely(shared, unsent)

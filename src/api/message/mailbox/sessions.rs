@@ -22,12 +22,18 @@ pub(super) struct UsedSessions {
     first: OnceLock<SentIn>,
     /// Whether a send has found an ended session. `first` is not used afterwards.
     pub(super) has_session_ended: AtomicBool,
+    pub(super) has_reported: AtomicBool,
 }
 
 impl UsedSessions {
     /// Returns the state for a clone of the address.
     pub(super) fn fork(&self) -> Self {
-        Self { last: Mutex::new(lock(&self.last).clone()), ..Self::default() }
+        let last = lock(&self.last).clone().map(|last| SentIn { is_counted: false, ..last });
+        Self { last: Mutex::new(last), ..Self::default() }
+    }
+
+    pub(super) fn has_sent_or_reported(&self) -> bool {
+        self.has_reported.load(Ordering::Relaxed) || lock(&self.last).as_ref().is_some_and(|last| last.has_sent)
     }
 
     /// Returns the result of `send` for the last session, or false if that session has not accepted a message yet.
@@ -51,8 +57,11 @@ impl UsedSessions {
 pub(super) struct SentIn {
     pub(super) session: Arc<Session>,
     pub(super) schema: u64,
-    /// Whether the session accepted a message of this address. Such a message may be lost when the session ends.
+    /// Whether the session accepted a message of this address. Such a message may be lost when the session ends. Calls do not
+    /// count, because they fail themselves.
     pub(super) has_sent: bool,
+    /// Whether the session counts this address as a sender. It does not count a clone.
+    pub(super) is_counted: bool,
 }
 
 impl SentIn {

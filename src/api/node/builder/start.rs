@@ -1,9 +1,12 @@
 //! Start of a node: checking its options, binding its sockets, and spawning its tasks.
 
+use std::io::ErrorKind;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
+
+use tokio::time::{Instant, timeout_at};
 
 use super::credentials::{Identify, NodeCredentials};
 use super::{MAX_ADVERTISED_ADDRESSES, MAX_SCOPES, NodeBuilder, invalid_name};
@@ -22,13 +25,14 @@ use crate::config::{Config, LoweredLimit, Role};
 use crate::connection::tunnel::TunnelRole;
 use crate::control;
 use crate::control::directory::RegistryOptions;
-use crate::error::{IdentityError, StartError};
+use crate::error::{ElectionError, IdentityError, StartError};
 use crate::event_log::target;
 use crate::id::{ClusterName, DEFAULT_PORT, HostName, NodeId, NodeName, is_dialable};
 use crate::identity::{AllowList, MAX_ALLOW_LIST_LEN};
 use crate::names::Label;
 use crate::proto::bootstrap::BootstrapPlan;
 use crate::shared::commands::DirectoryCommand;
+use crate::shared::lifecycle::stopping_nodes;
 use crate::shared::mailboxes::UndecodableHook;
 use crate::shared::resolvers::Resolvers;
 use crate::transport::tls::Tls;
@@ -45,7 +49,7 @@ struct BindOptions {
     address: Option<SocketAddr>,
     identity: NodeCredentials,
     allow_list: Option<AllowList>,
-    vote_dir: Option<(PathBuf, bool)>,
+    vote_dir: Option<PathBuf>,
     #[cfg(feature = "tunnel")]
     tunnels: TunnelOptions,
 }
@@ -177,7 +181,7 @@ async fn bind(options: BindOptions, run_options: &RunOptions) -> Result<Resource
     // before the socket is bound.
     let tls = if name.port() == 0 { TlsSetup::Deferred(identify) } else { TlsSetup::Done(identify(&name)?) };
     #[cfg(feature = "tunnel")]
-    let tunnel_role = options.tunnels.into_role(network, run_options.flags)?;
+    let tunnel_role = after_stopping_nodes(config, || options.tunnels.role(network, run_options.flags)).await?;
     let address = options.address.unwrap_or_else(|| default_bind(&name, network, config.role));
     let bind_error = |source| StartError::Bind { address, source };
     let ip = address.ip().to_canonical();
@@ -185,23 +189,23 @@ async fn bind(options: BindOptions, run_options: &RunOptions) -> Result<Resource
     let may_roam =
         options.address.is_none() && run_options.flags.not_dialable && !ip.is_loopback() && !ip.is_unspecified();
     let binding = if may_roam { Binding::Roaming } else { Binding::Fixed };
-    let endpoint = Endpoint::bind_as(binding, network.clone(), address, reset_key, config).map_err(bind_error)?;
-    let complete = || {
+    let endpoint = after_stopping_nodes(config, || {
+        Endpoint::bind_as(binding, network.clone(), address, reset_key.clone(), config).map_err(bind_error)
+    })
+    .await?;
+    let complete = async {
         let bound = endpoint.local_addr().map_err(bind_error)?;
         let port = if name.port() == 0 { bound.port() } else { name.port() };
         let name = name.with_port(port).map_err(|source| invalid_name((name.to_string(), source)))?;
-        let votes = options.vote_dir.map(|(path, is_existing)| {
-            let open = if is_existing { VoteDir::open_existing } else { VoteDir::open };
-            open(&path, cluster.clone(), name.clone())
-        });
-        let votes = votes.transpose()?;
+        let open = |path: &PathBuf| VoteDir::open(path, cluster.clone(), name.clone());
+        let votes = after_stopping_nodes(config, || Ok(options.vote_dir.as_ref().map(open).transpose()?)).await?;
         let tls = match tls {
             TlsSetup::Done(tls) => tls,
             TlsSetup::Deferred(identify) => identify(&name)?,
         };
         Ok((bound, name, votes, tls))
     };
-    let (address, name, votes, tls) = match complete() {
+    let (address, name, votes, tls) = match complete.await {
         Ok(completed) => completed,
         Err(error) => {
             endpoint.close(Duration::from_secs(1)).await;
@@ -218,6 +222,29 @@ async fn bind(options: BindOptions, run_options: &RunOptions) -> Result<Resource
         #[cfg(feature = "tunnel")]
         tunnel_role,
     })
+}
+
+/// Takes a port or a directory. If it is in use, waits for the nodes of this process that are stopping, since one may have it.
+async fn after_stopping_nodes<T>(config: &Config, take: impl Fn() -> Result<T, StartError>) -> Result<T, StartError> {
+    let is_in_use = |error: &StartError| match error {
+        StartError::Bind { source, .. } => source.kind() == ErrorKind::AddrInUse,
+        #[cfg(feature = "tunnel")]
+        StartError::ListenForTunnels { source, .. } => source.kind() == ErrorKind::AddrInUse,
+        error => matches!(error, StartError::VoteDir(ElectionError::VoteDirInUse(_))),
+    };
+    let deadline = Instant::now() + config.shutdown_timeout;
+    let mut stopping = stopping_nodes();
+    loop {
+        let may_be_freed = !stopping.borrow_and_update().is_empty();
+        let error = match take() {
+            Err(error) if may_be_freed && is_in_use(&error) => error,
+            taken => return taken,
+        };
+        tracing::debug!(target: target::NODE, %error, "start waits for a stopping node");
+        if timeout_at(deadline, stopping.changed()).await.is_err() {
+            return Err(error);
+        }
+    }
 }
 
 enum TlsSetup<'a> {

@@ -87,9 +87,11 @@ fn outcome(error: &CallError) -> Outcome {
         CallError::NotSent(
             SendError::TooManyTypes | SendError::NotConnected { source: Some(ConnectError::Overloaded), .. },
         ) => Outcome::Ignored,
-        CallError::NotSent(_) | CallError::ShuttingDown | CallError::MailboxClosed(_) | CallError::Disconnected(_) => {
-            Outcome::Unavailable
-        }
+        CallError::NotSent(_)
+        | CallError::ShuttingDown
+        | CallError::MailboxClosed(_)
+        | CallError::Disconnected(_)
+        | CallError::Stopped { .. } => Outcome::Unavailable,
         CallError::ResponseTooLarge => Outcome::Erred,
         CallError::BadRequest | CallError::Incompatible { .. } => Outcome::Undecodable,
         CallError::Panicked | CallError::UnencodableResponse { .. } => Outcome::Panicked,

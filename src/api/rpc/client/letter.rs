@@ -14,6 +14,7 @@ use crate::api::message::types::{Message, body, type_info};
 use crate::codec::Encoded;
 use crate::error::{CodecError, SendError};
 use crate::id::MailboxId;
+use crate::session::destinations::Destination;
 use crate::session::mailbox_calls::ReceivedCall;
 use crate::session::schemas::TypeInfo;
 use crate::shared::Shared;
@@ -54,11 +55,17 @@ pub(super) struct TypedLetter<M: Message> {
     message: Unsent<M>,
     /// An address of the caller remembers its session.
     address: Option<Address<M>>,
+    /// The group of a cast.
+    group: Option<Destination>,
 }
 
 impl<M: Message> TypedLetter<M> {
     pub(super) fn new(message: M, address: Option<Address<M>>) -> Self {
-        Self { message: Unsent::Value(message), address }
+        Self { message: Unsent::Value(message), address, group: None }
+    }
+
+    pub(super) fn cast_to(self, group: Option<Destination>) -> Self {
+        Self { group, ..self }
     }
 }
 
@@ -75,7 +82,7 @@ impl<M: Message> Letter for TypedLetter<M> {
         by: Instant,
     ) -> RawFuture<'a, Result<Option<()>, SendError>> {
         self.address.take_if(|address| address.id() != to);
-        let address = self.address.get_or_insert_with(|| Address::bound(to.clone(), shared));
+        let address = self.address.get_or_insert_with(|| Address::bound(to.clone(), shared).found_by(self.group));
         send(shared, &address.raw, &mut self.message, via, by)
     }
 
@@ -102,7 +109,7 @@ impl<M: Message> Letter for TypedLetter<M> {
             Unsent::Encoded(encoded) => encoded.clone(),
         };
         self.set_encoded(encoded.clone());
-        Ok(Box::new(Self { message: Unsent::Encoded(encoded), address: None }))
+        Ok(Box::new(Self { message: Unsent::Encoded(encoded), address: None, group: self.group }))
     }
 }
 
@@ -114,7 +121,10 @@ fn send<'a>(
     by: Instant,
 ) -> RawFuture<'a, Result<Option<()>, SendError>> {
     match via {
-        Via::Local(call) => Box::pin(address.send_locally(shared, message, Some(by), call)),
+        Via::Local(call) => match address.check_local_losses(shared) {
+            Ok(()) => Box::pin(address.send_locally(shared, message, Some(by), call)),
+            Err(error) => Box::pin(std::future::ready(Err(error))),
+        },
         Via::Remote(call) => Box::pin(address.send_remotely(shared, message, Some(by), call)),
     }
 }

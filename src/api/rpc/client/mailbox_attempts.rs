@@ -243,10 +243,7 @@ impl MailboxAttempts {
     ) -> Result<Option<ReplyOutcome>, SendError> {
         let shared = &self.shared;
         let peer = to.node().name();
-        if shared
-            .session(peer)
-            .is_some_and(|session| shared.may_be_lost(&session, (call.deadline - call.timeout).into_std()))
-        {
+        if shared.session(peer).is_some_and(|session| shared.may_be_lost(&session)) {
             let waited = Box::pin(until(shared, Some(send_by), shared.outlast_pause(peer))).await;
             waited
                 .ok_or_else(|| unsent(shared, peer, call.timeout))?

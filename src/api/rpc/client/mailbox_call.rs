@@ -122,6 +122,7 @@ impl<M: Message> MailboxTarget<M> {
                 ));
             }
         };
+        address.raw.check_losses(self.shared()?)?;
         Ok((Recipient::Mailbox(address.id().clone()), Some(address)))
     }
 
@@ -208,12 +209,18 @@ impl<M: Message, R: Send + 'static> MailboxCall<M, R> {
         let sending = async {
             let shared = to.shared()?;
             let (recipient, address) = to.resolve(method, key)?;
-            let mut letter = TypedLetter::new(message(ReplyTo::discard(shared)), address);
+            let group = if let MailboxTarget::Group(groups, group) = &to {
+                Some(groups.destination(group.name()))
+            } else {
+                None
+            };
+            let mut letter = TypedLetter::new(message(ReplyTo::discard(shared)), address).cast_to(group);
             cast(shared, &recipient, &mut letter, timeout).await
         };
         let sent = sending.await;
-        // The task yields last, because the first poll fixes the order of the message.
-        if sent.is_err() {
+        // The task yields last, because the first poll fixes the order of the message. A loss is reported only once, so its
+        // error must not be dropped with the future.
+        if !matches!(sent, Ok(()) | Err(SendError::SessionEnded(_))) {
             consume_budget().await;
         }
         sent
@@ -268,7 +275,7 @@ impl<M: Message, R: Send + 'static> IntoFuture for MailboxCall<M, R> {
     fn into_future(self) -> Self::IntoFuture {
         Box::pin(async {
             let result = self.run().await;
-            if result.is_err() {
+            if !matches!(result, Ok(_) | Err(CallError::NotSent(SendError::SessionEnded(_)))) {
                 consume_budget().await;
             }
             result

@@ -105,6 +105,9 @@ impl<Q: Message, R: Message> Multicall<Q, R> {
 impl RawCall {
     /// Returns the nodes among which this call would select, in the order of their names.
     pub(super) async fn find_all_callees(&self) -> Result<Vec<Target>, CallError> {
+        if self.to.is_group() && self.shared.lacks_groups() {
+            self.shared.groups_known(collect_timeout(&self.shared, self.options.timeout)).await?;
+        }
         let find = || ready(self.all_callees().ok_or_else(|| SendError::NotFound(self.to.name().to_owned()).into()));
         let Some(retry) = self.retry else { return find().await };
         let retry = retry.within(collect_timeout(&self.shared, LONGEST));

@@ -156,7 +156,11 @@ pub(super) fn ended(
     }
 }
 
-pub(super) fn explained(method: &str, Explanation { cause, reason }: Explanation) -> CallError {
+pub(super) fn explained(method: &str, explanation: Explanation) -> CallError {
+    if let Some(reason) = explanation.of_stop() {
+        return CallError::Stopped { method: method.to_owned(), reason: reason.to_owned() };
+    }
+    let Explanation { cause, reason } = explanation;
     match cause {
         wire::Cause::Incompatible => CallError::Incompatible { method: method.to_owned(), reason },
         wire::Cause::Unencodable => CallError::UnencodableResponse { method: method.to_owned(), reason },

@@ -41,7 +41,7 @@ impl RetryReason {
             _ if error.effect() == Effect::NotDone => Some(Self::Rejected),
             _ if !is_idempotent => None,
             CallError::ResponseTooLarge => None,
-            CallError::Disconnected(_) | CallError::MailboxClosed(_) => Some(Self::Lost),
+            CallError::Disconnected(_) | CallError::Stopped { .. } | CallError::MailboxClosed(_) => Some(Self::Lost),
             _ => Some(Self::Failed),
         }
     }
@@ -57,10 +57,11 @@ impl RetryReason {
     }
 }
 
-/// Returns the error that describes a call with two failed attempts: one with a possible effect, or else one that a
-/// later attempt can avoid, or else the later one.
+/// Returns the error that describes a call with two failed attempts: one with a possible effect, or else one that
+/// reports a loss, or else one that a later attempt can avoid, or else the later one.
 pub(super) fn combine(earlier: Option<CallError>, later: CallError) -> CallError {
-    let rank = |error: &CallError| (error.effect() != Effect::NotDone, !error.is_permanent());
+    let is_loss = |error: &CallError| matches!(error, CallError::NotSent(SendError::SessionEnded(_)));
+    let rank = |error: &CallError| (error.effect() != Effect::NotDone, is_loss(error), !error.is_permanent());
     earlier.filter(|earlier| rank(earlier) > rank(&later)).unwrap_or(later)
 }
 

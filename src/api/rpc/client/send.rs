@@ -48,9 +48,8 @@ impl StartedCall {
         Self { timeout: deadline.saturating_duration_since(now), deadline, trace, is_idempotent: false }
     }
 
-    /// Returns the start without reading the clock again.
-    pub(super) fn began(&self) -> Instant {
-        self.deadline - self.timeout
+    pub(crate) fn timeout(&self) -> Duration {
+        self.timeout
     }
 }
 
@@ -83,7 +82,7 @@ impl Request<'_> {
         by: Instant,
         queue: impl Fn(&Arc<Session>, Reservation) -> Result<T, RequestError>,
     ) -> Result<Sent<T>, Failure> {
-        let mut ready = ready_session(self.shared, target, self.method, &self.value, Instant::now());
+        let mut ready = ready_session(self.shared, target, self.method, &self.value);
         loop {
             let (session, room) = match ready.take() {
                 Some(ready) => ready,
@@ -121,11 +120,10 @@ pub(super) fn ready_session(
     target: &Target,
     method: &str,
     request: &EncodedValue,
-    now: Instant,
 ) -> Option<(Arc<Session>, Reservation)> {
     // If the session is closing, it rejects the request later. That saves a lock here.
     let is_usable = |session: &Arc<Session>| {
-        !shared.may_be_lost(session, now.into_std()) && check(shared, session, target, method, request).is_ok()
+        !shared.may_be_lost(session) && check(shared, session, target, method, request).is_ok()
     };
     let session = shared.session(target.name()).filter(is_usable)?;
     session.calls().buffers().try_reserve(request.body.len()).map(|room| (session, room))

@@ -84,6 +84,14 @@ impl<I> RequestStream<I> {
         poll_fn(|context| self.poll_item(context)).await
     }
 
+    /// Resolves when the node drains or shuts down: see [`StreamSender::draining`](crate::rpc::StreamSender::draining).
+    ///
+    /// # Cancel safety
+    /// This function can be called again after its future was dropped.
+    pub fn draining(&self) -> impl Future<Output = ()> + Send + use<I> {
+        self.raw.call.draining()
+    }
+
     fn poll_item(&mut self, context: &mut Context<'_>) -> Poll<Option<Result<I, RequestStreamError>>> {
         let Some(item) = ready!(self.raw.poll_item(context))? else { return Poll::Ready(None) };
         Poll::Ready(Some(self.coder.decode.run(|slot| self.raw.decode(item, self.coder.kind, slot))))

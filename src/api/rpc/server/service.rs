@@ -13,7 +13,7 @@ use crate::api::rpc::destination::Route;
 use crate::api::rpc::method::Coders;
 use crate::api::rpc::{
     BidiStreamingCall, Call, CallParts, ClientStreamingCall, Destination, Method, RequestStream, ServiceHandle,
-    StreamSender, StreamingCall,
+    StreamResult, StreamSender, StreamingCall,
 };
 use crate::error::RegistryError;
 use crate::names::{Group, Name};
@@ -61,7 +61,7 @@ impl Methods<'_> {
         Q: Send + 'static,
         R: Send + 'static,
         F: Fn(Q, StreamSender<R>) -> Fut + Send + Sync + 'static,
-        Fut: Future<Output = ()> + Send + 'static,
+        Fut: Future<Output = StreamResult> + Send + 'static,
     {
         self.serve(method.name(), types(method.generated_coders()), streaming(method.generated_coders(), handler));
     }
@@ -95,7 +95,7 @@ impl Methods<'_> {
         I: 'static,
         R: Send + 'static,
         F: Fn(Q, RequestStream<I>, StreamSender<R>) -> Fut + Send + Sync + 'static,
-        Fut: Future<Output = ()> + Send + 'static,
+        Fut: Future<Output = StreamResult> + Send + 'static,
     {
         self.serve(
             method.name(),
@@ -220,7 +220,8 @@ impl Serve {
         let mailbox = (name.is_some() || !groups.is_empty()).then(|| node.mailbox::<()>());
         if let Some(mailbox) = &mailbox {
             if let Some(name) = name {
-                node.registry().register(name, mailbox).await?;
+                // Calls to the name go to the winner of a conflict, and the mailbox also stands for the groups.
+                node.registry().register(name, mailbox).keep_open_on_loss().await?;
             }
             for group in groups {
                 node.groups().join(group, mailbox)?;

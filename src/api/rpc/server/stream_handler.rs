@@ -9,7 +9,7 @@ use tracing::Instrument;
 use super::context::EndGuard;
 use super::handler::{Responded, decode_request, encoded, end, register, span, types};
 use super::request_stream::RequestStream;
-use super::stream_sender::StreamSender;
+use super::stream_sender::{StreamResult, StreamSender};
 use super::streamed_call::{Ending, StreamedCall};
 use crate::api::message::coder::Coder;
 use crate::api::message::types::Message;
@@ -27,7 +27,7 @@ impl Node {
     /// Serves a method that returns a stream of responses. Otherwise like [`handle`](Self::handle).
     ///
     /// The handler sends the responses to the [`StreamSender`], which waits if the caller reads too slowly. The stream
-    /// ends when the handler returns. [`RpcConfig::max_streams`](crate::config::RpcConfig::max_streams) limits the number
+    /// is complete when the handler returns `Ok`. [`RpcConfig::max_streams`](crate::config::RpcConfig::max_streams) limits the number
     /// of running handlers.
     ///
     /// ```
@@ -40,10 +40,9 @@ impl Node {
     /// let node = Node::member("here@127.0.0.1:0", Cookie::generate()).start().await?;
     /// node.handle_stream(COUNT, |to, mut numbers| async move {
     ///     for n in 0..to {
-    ///         if numbers.send(n).await.is_err() {
-    ///             return;
-    ///         }
+    ///         numbers.send(n).await?;
     ///     }
+    ///     Ok(())
     /// })?;
     /// let mut numbers = node.call_stream(node.name(), COUNT, 3).await?;
     /// while let Some(number) = numbers.next().await {
@@ -61,7 +60,7 @@ impl Node {
         Q: Message,
         R: Message,
         F: Fn(Q, StreamSender<R>) -> Fut + Send + Sync + 'static,
-        Fut: Future<Output = ()> + Send + 'static,
+        Fut: Future<Output = StreamResult> + Send + 'static,
     {
         register(self.shared(), method.name(), types(method.coders()), streaming(method.coders(), handler))
     }
@@ -134,11 +133,10 @@ impl Node {
     ///
     /// let node = Node::member("here@127.0.0.1:0", Cookie::generate()).start().await?;
     /// node.handle_bidi_stream(SHOUT, |(), mut lines, mut shouts| async move {
-    ///     while let Some(Ok(line)) = lines.next().await {
-    ///         if shouts.send(line.to_uppercase()).await.is_err() {
-    ///             return;
-    ///         }
+    ///     while let Some(line) = lines.next().await {
+    ///         shouts.send(line?.to_uppercase()).await?;
     ///     }
+    ///     Ok(())
     /// })?;
     /// let (mut lines, mut shouts) = node.call_bidi_stream(node.name(), SHOUT, ()).await?;
     /// lines.send("hello".into()).await?;
@@ -162,7 +160,7 @@ impl Node {
         I: Message,
         R: Message,
         F: Fn(Q, RequestStream<I>, StreamSender<R>) -> Fut + Send + Sync + 'static,
-        Fut: Future<Output = ()> + Send + 'static,
+        Fut: Future<Output = StreamResult> + Send + 'static,
     {
         register(
             self.shared(),
@@ -174,7 +172,7 @@ impl Node {
 }
 
 /// Returns the handler of a method with a stream of responses.
-pub(super) fn streaming<Q: Send + 'static, R: Send + 'static, Fut: Future<Output = ()> + Send + 'static>(
+pub(super) fn streaming<Q: Send + 'static, R: Send + 'static, Fut: Future<Output = StreamResult> + Send + 'static>(
     coders: Coders<Q, R>,
     handler: impl Fn(Q, StreamSender<R>) -> Fut + Send + Sync + 'static,
 ) -> Arc<dyn MethodHandler> {
@@ -217,7 +215,7 @@ pub(super) fn bidi_streaming<
     Q: Send + 'static,
     I: 'static,
     R: Send + 'static,
-    Fut: Future<Output = ()> + Send + 'static,
+    Fut: Future<Output = StreamResult> + Send + 'static,
 >(
     coders: Coders<Q, R>,
     items: Coder<I>,
@@ -242,7 +240,7 @@ type Accept<'a> = &'a dyn Fn() -> Result<(), CallStatus>;
 /// Future of the user's function.
 enum Running {
     WithResponse(Pin<Box<dyn Future<Output = Responded> + Send>>),
-    WithoutResponse(HandlerFuture),
+    WithoutResponse(Pin<Box<dyn Future<Output = StreamResult> + Send>>),
 }
 
 impl Running {
@@ -256,7 +254,9 @@ impl Running {
                 Ok(())
             }
             Self::WithoutResponse(handler) => {
-                handler.await;
+                if let Err(error) = handler.await {
+                    call.fail(&*error);
+                }
                 call.check_complete()
             }
         }

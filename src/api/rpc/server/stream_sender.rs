@@ -1,5 +1,6 @@
 //! The streamed responses of a handler.
 
+use std::error::Error;
 use std::fmt;
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -69,16 +70,23 @@ impl Drop for CallHandle {
         } else if self.buffered.is_some() {
             self.call.interrupt("handler did not flush its sink");
         }
+        lock(&self.call.faults).has_sender = false;
     }
 }
 
+/// Result of a handler that streams its responses. `Ok` declares the stream as complete.
+///
+/// After an error, the caller reads the responses so far, and then
+/// [`CallError::StreamInterrupted`](crate::error::CallError::StreamInterrupted) with the first 900 bytes of the error and its
+/// sources. The operator `?` converts any error, and `.into()` converts a text.
+pub type StreamResult = Result<(), Box<dyn Error + Send + Sync>>;
+
 /// Sends the responses of a streaming call, see [`Node::handle_stream`](crate::Node::handle_stream).
 ///
-/// The stream ends when its handler returns. If the sender is moved to another task and outlives the handler, it still
-/// counts as a running handler.
+/// The stream ends with the [`StreamResult`] of its handler. If the handler passes the sender to another task, it must wait for
+/// that task. Otherwise the stream breaks off, and the sender still counts as a running handler.
 ///
-/// A plain `return` tells the caller that the stream is complete. A handler that stops early for a reason of its own
-/// must therefore call [`abort`](Self::abort). The sender is also a [`Sink`], so a stream can be forwarded into it.
+/// The sender is also a [`Sink`], so a stream can be forwarded into it.
 pub struct StreamSender<R> {
     handle: CallHandle,
     coder: Coder<R>,
@@ -86,6 +94,7 @@ pub struct StreamSender<R> {
 
 impl<R> StreamSender<R> {
     pub(super) fn new(call: Arc<StreamedCall>, coder: Coder<R>) -> Self {
+        lock(&call.faults).has_sender = true;
         Self { handle: CallHandle { call, buffered: None }, coder }
     }
 
@@ -111,13 +120,14 @@ impl<R> StreamSender<R> {
         self.handle.send(self.encode(item)).await
     }
 
-    /// Declares the stream as incomplete, for example because its source has failed.
+    /// Resolves when the node drains or shuts down, and takes no new calls. The node then waits for the handler for up to
+    /// [`Config::shutdown_timeout`](crate::Config::shutdown_timeout), so the handler of an endless stream should return. If it
+    /// returns an error from then on, the caller gets [`CallError::Stopped`](crate::error::CallError::Stopped).
     ///
-    /// When the handler returns, the caller reads the responses so far, and then
-    /// [`CallError::StreamInterrupted`](crate::error::CallError::StreamInterrupted) with the first 900 bytes of the
-    /// reason.
-    pub fn abort(self, reason: impl fmt::Display) {
-        self.handle.call.interrupt(&reason.to_string());
+    /// # Cancel safety
+    /// This function can be called again after its future was dropped.
+    pub fn draining(&self) -> impl Future<Output = ()> + Send + use<R> {
+        self.handle.call.draining()
     }
 
     /// Returns `None` for a cast, whose responses are discarded.

@@ -1,14 +1,20 @@
 //! State of a running call with a stream, on the side of its handler.
 
+use std::error::Error;
 use std::sync::{Arc, Mutex};
 
 use crate::api::message::reading::check_items;
+use crate::error::SendError;
 use crate::session::calls::items::CallEnd;
 use crate::session::handlers::CallState;
 use crate::session::schemas::TypeInfo;
+use crate::shared::lifecycle::Phase;
 use crate::shared::methods::Responder;
 use crate::util::sync::lock;
 use crate::wire::{CallSchema, CallStatus, Cause, Explanation};
+
+/// Maximum number of the errors of one chain that the caller gets.
+const MAX_CAUSES: usize = 8;
 
 /// State that a handler shares with its streams.
 pub(super) struct StreamedCall {
@@ -26,6 +32,7 @@ pub(super) struct Faults {
     /// The last response was not sent.
     pub(super) last_response: Option<(CallStatus, Option<Explanation>)>,
     pub(super) has_open_writer: bool,
+    pub(super) has_sender: bool,
 }
 
 impl StreamedCall {
@@ -51,10 +58,35 @@ impl StreamedCall {
         lock(&self.faults).interruption.get_or_insert_with(|| Explanation::new(Cause::Interrupted, reason));
     }
 
+    /// Records the error of the handler, unless it only passes on why its last response was not sent.
+    pub(super) fn fail(&self, error: &(dyn Error + 'static)) {
+        let mut faults = lock(&self.faults);
+        if faults.interruption.is_some() || faults.last_response.is_some() && error.is::<SendError>() {
+            return;
+        }
+        drop(faults);
+        let causes = std::iter::successors(Some(error), |error| (*error).source()).take(MAX_CAUSES);
+        let reason = causes.map(ToString::to_string).collect::<Vec<_>>().join(": ");
+        faults = lock(&self.faults);
+        faults.interruption = Some(match self.reply.shared().is_stopping() {
+            true => Explanation::stopped(&reason),
+            false => Explanation::new(Cause::Interrupted, &reason),
+        });
+    }
+
+    /// Resolves when the node no longer takes new calls.
+    pub(super) fn draining(&self) -> impl Future<Output = ()> + Send + 'static + use<> {
+        let lifecycle = self.reply.shared().lifecycle.clone();
+        async move { _ = lifecycle.reached(Phase::Finish).await }
+    }
+
     /// Ends the call with an error if one of its streams is incomplete.
     pub(super) fn check_complete(&self) -> Result<(), CallStatus> {
         if lock(&self.faults).has_open_writer {
             self.interrupt("handler did not shut down its writer");
+        }
+        if lock(&self.faults).has_sender {
+            self.interrupt("handler returned while another task still had its sender");
         }
         let Faults { interruption, last_response, .. } = std::mem::take(&mut *lock(&self.faults));
         let interruption = interruption.map(|explanation| (CallStatus::Cancelled, Some(explanation)));

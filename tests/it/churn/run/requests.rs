@@ -76,7 +76,10 @@ impl Run {
                 }
                 let metadata = self.metadata(key);
                 self.model.claims.insert(claim.clone());
-                let register = registry.register(name(key), &self.nodes[&host].mailboxes[mailbox]).metadata(metadata);
+                let register = registry
+                    .register(name(key), &self.nodes[&host].mailboxes[mailbox])
+                    .metadata(metadata)
+                    .keep_open_on_loss();
                 self.requests.spawn(async move {
                     let outcome = register.await;
                     RequestResult::Registered { claim, was_ready, outcome }
@@ -93,6 +96,7 @@ impl Run {
                 self.model.removing.insert((key, old.clone()));
                 let register = registry
                     .register(name(key), &self.nodes[&host].mailboxes[mailbox])
+                    .keep_open_on_loss()
                     .replace(old.clone())
                     .metadata(metadata);
                 self.requests.spawn(async move {

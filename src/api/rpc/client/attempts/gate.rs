@@ -33,7 +33,7 @@ pub(super) async fn run<T, F: Work<T>>(
         };
         match error {
             CallError::ShuttingDown | CallError::NotSent(SendError::NotConnected { .. }) => {}
-            CallError::Disconnected(_) if plan.is_idempotent => {}
+            CallError::Disconnected(_) | CallError::Stopped { .. } if plan.is_idempotent => {}
             error => return Err(combine(earlier, error)),
         }
         earlier = Some(combine(earlier, error));

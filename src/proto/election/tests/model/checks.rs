@@ -7,7 +7,11 @@ use crate::test_env::is_long;
 
 /// Returns parameters without time, so that every event may happen at any time.
 fn untimed() -> Params {
-    Params { skips_pre_vote: true, ..Params::new(Duration::ZERO, Duration::ZERO, 0, Duration::ZERO) }
+    Params {
+        skips_pre_vote: true,
+        is_first_start: true,
+        ..Params::new(Duration::ZERO, Duration::ZERO, 0, Duration::ZERO)
+    }
 }
 
 fn set(version: u64, locals: &str, previous: Option<&str>) -> Voters {
@@ -132,6 +136,7 @@ fn leases(candidates: &'static str, time: u32) -> Model {
         clock_origin: Duration::ZERO,
         mutation: None,
         skips_pre_vote: true,
+        is_first_start: true,
     };
     Model { params, candidates, rates: vec![vec![1, 2, 2]], time, ..model("abc", 2, 0) }
 }
