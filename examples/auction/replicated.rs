@@ -1,5 +1,5 @@
 //! The auction site on a replicated store. `cargo run --bin replicated-auction --features replicated-auction` starts three processes with a file each, and
-//! prints their addresses. With the arguments `backup FILE TARGET`, it only copies the file of a voter.
+//! prints their addresses. With the arguments `salvage FILE TARGET`, it only copies the file of a voter.
 //!
 //! Environment variables:
 //!
@@ -61,12 +61,14 @@ async fn run() -> Result<(), BoxError> {
     match &arguments[..] {
         [] => {}
         [argument] if argument == CHILD => {}
-        [command, file, target] if command == "backup" => {
-            println!("{:?}", ReplicatedStore::backup(file, target).await?);
+        [command, file, target] if command == "salvage" => {
+            println!("{:?}", ReplicatedStore::salvage(file, target).await?);
             return Ok(());
         }
         _ => {
-            return Err("expected no arguments, or `backup FILE TARGET`; the settings are environment variables".into());
+            return Err(
+                "expected no arguments, or `salvage FILE TARGET`; the settings are environment variables".into()
+            );
         }
     }
     let mut voters = settings::list("VOTERS", NodeName::parse)?;

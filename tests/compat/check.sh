@@ -76,9 +76,10 @@ extract_programs() {
     manifests=($(cd "$work/programs" && find examples -name Cargo.toml))
     use_library "$work/programs" "$root" manual "${manifests[@]%/Cargo.toml}"
     # If a break affects these programs, apply its upgrade step from the changelog here, with `edit`.
-    local file changed='\.strict(_names)?\(\)|close_on_loss|existing_vote_dir|&self.*StreamSender<'
+    local file changed='\.strict(_names)?\(\)|close_on_loss|existing_vote_dir|ReplicatedStore::backup|&self.*StreamSender<'
     for file in $(grep -rlE --include '*.rs' "$changed" "$work/programs/examples" "$work/programs/manual"); do
         edit "$file" -e 's/\.(strict|strict_names|close_on_loss)\(\)//; s/existing_vote_dir/vote_dir/' \
+            -e 's/ReplicatedStore::backup/ReplicatedStore::salvage/' \
             -e '/&self.*StreamSender<.*\{$/,/^    \}$/{ s/return(;| \})/return Ok(())\1/; s/^    \}$/    Ok(()) }/; }' \
             -e 's/(&self.*StreamSender<.*>\))/\1 -> distribute::rpc::StreamResult/' \
             -e 's/admission\.abort\((.*)\);/return Err(\1.into());/'
@@ -147,6 +148,7 @@ build() {
     extract "$work/library"
     extract "$work/processes"
     cp -pR tests/compat "$work/processes"
+    edit "$work/processes/compat/node/replicated.rs" 's/::salvage/::backup/'
     # The handlers of its streams return nothing.
     local file
     for file in $(grep -l StreamResult "$work/processes/compat/node/"*.rs); do

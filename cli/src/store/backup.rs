@@ -89,7 +89,7 @@ async fn fetch_from_any(
             }
         }
     }
-    let reason = "no voter has sent a backup; on the machine of a voter, `ReplicatedStore::backup` copies its file";
+    let reason = "no voter has sent a backup; on the machine of a voter, `ReplicatedStore::salvage` copies its file";
     Err(Failure::Failed(FAILED, reason.to_owned()))
 }
 

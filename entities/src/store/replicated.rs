@@ -116,7 +116,7 @@ use crate::error::StoreError;
 /// # Files
 /// All files of a voter start with its path, such as `shop.db`, `shop.db-wal` and `shop.db-snapshots`. They must not be on a
 /// network file system. **Never copy them, and never restore them from a disk image**: the voter would forget its votes, which
-/// can lose confirmed writes. Delete them instead, or use [`backup`](Self::backup).
+/// can lose confirmed writes. Delete them instead, or use [`salvage`](Self::salvage).
 ///
 /// Each row of the file has a checksum, and each index a copy. Each operation verifies the parts that it uses, and each start
 /// the whole file. A voter whose file fails stops voting, and tries again with growing pauses.
@@ -196,12 +196,11 @@ impl ReplicatedStore {
         Self::open_boxed(node, arguments).await
     }
 
-    /// Copies the file of a running or stopped voter to a new file for [`SqliteStore`](super::SqliteStore). The copy gets its
-    /// name when it is complete and on the disk. The volume of the voter may be read-only.
+    /// Copies what one voter has to a new file for [`SqliteStore`](super::SqliteStore), if the voters are stopped or have lost
+    /// their quorum. For regular backups, use `distribute store backup`. The copy gets its name when it is complete and on the disk. The volume of the voter may be read-only.
     ///
-    /// It has each write in the log of that voter, including unconfirmed ones. **It succeeds with old data if the voter is behind,
-    /// or was removed from the store.** So use `distribute store backup` for regular backups, and this function when there is no
-    /// quorum. For a file that has lost commits, it only logs a warning. Of the backups of a stopped quorum, the newest one has all
+    /// It has each write in the log of that voter, including unconfirmed ones. It has old data if the voter is behind,
+    /// or was removed from the store. For a file that has lost commits, it only logs a warning. Of the backups of a stopped quorum, the newest one has all
     /// confirmed writes.
     ///
     /// To restore it, stop all nodes, delete the files of all present and former voters, and put the copy in the place of one
@@ -212,7 +211,7 @@ impl ReplicatedStore {
     ///
     /// # Cancel safety
     /// If the future is dropped, the copy continues.
-    pub async fn backup(path: impl AsRef<Path>, target: impl AsRef<Path>) -> Result<BackupInfo, StoreError> {
+    pub async fn salvage(path: impl AsRef<Path>, target: impl AsRef<Path>) -> Result<BackupInfo, StoreError> {
         let path = absolute(path)?;
         let target = absolute(target)?;
         spawn_blocking(move || backup::backup(&path, &target)).await.map_err(stopped)?

@@ -198,7 +198,7 @@ impl SqliteStore {
                 }
                 Format::Voter => {
                     let path = path.display();
-                    let reason = format!("{path}: file of a voter; convert it with `ReplicatedStore::backup`");
+                    let reason = format!("{path}: file of a voter; convert it with `ReplicatedStore::salvage`");
                     return Err(StoreError::InvalidContent(reason));
                 }
                 Format::Empty if if_missing == IfMissing::Fail => return Err(no_store()),

@@ -15,7 +15,7 @@ async fn backups() -> (Site, [PathBuf; 2]) {
     let targets = ["replicated.db", "plain.db"].map(|name| site.root.path().join(name));
     site.start_all(&[1], &[1], Mode::Open).await;
     put(&site.store(1), "a", "pay 1000").await;
-    ReplicatedStore::backup(site.path(1), &targets[0]).await.unwrap();
+    ReplicatedStore::salvage(site.path(1), &targets[0]).await.unwrap();
     site.stop(&[1]).await;
     let plain = SqliteStore::open(site.path(2)).await.unwrap();
     put(&plain, "a", "pay 1000").await;
@@ -86,7 +86,7 @@ async fn file_with_views_and_triggers_moves_in_and_is_backed_up() {
     connect(&backup).execute_batch(additions).unwrap();
     assert_eq!(restore(&mut site, &backup).await, "pay 1000");
     let again = site.root.path().join("again.db");
-    ReplicatedStore::backup(site.path(1), &again).await.unwrap();
+    ReplicatedStore::salvage(site.path(1), &again).await.unwrap();
     assert_eq!(restore(&mut site, &again).await, "pay 1000");
 }
 
@@ -95,7 +95,7 @@ async fn voter_with_a_view_that_an_earlier_release_has_broken_is_backed_up() {
     let mut site = stopped_voter().await;
     connect(&site.path(1)).execute_batch("CREATE VIEW v AS SELECT * FROM plain_distribute_entities_rows").unwrap();
     let backup = site.root.path().join("backup.db");
-    ReplicatedStore::backup(site.path(1), &backup).await.unwrap();
+    ReplicatedStore::salvage(site.path(1), &backup).await.unwrap();
     assert_eq!(restore(&mut site, &backup).await, "first");
 }
 

@@ -60,7 +60,7 @@ async fn voter_with_a_damaged_log_forms_no_quorum_with_one_that_lacks_a_write() 
             assert_matches!(&error, StoreError::InvalidContent(text) if text.contains("must not vote"));
             site.stop(&[2]).await;
         }
-        ReplicatedStore::backup(site.path(2), site.root.path().join("rest.db")).await.unwrap();
+        ReplicatedStore::salvage(site.path(2), site.root.path().join("rest.db")).await.unwrap();
         for (suffix, content) in damaged {
             assert!(site.image(2)[suffix] == content, "store.db{suffix} has changed");
         }
@@ -89,7 +89,7 @@ async fn log_that_ends_before_its_checkpoint_is_rejected_without_a_receipt() {
     assert!(rejection(&site, 1, &site.path(1)).await.to_string().contains("must not vote"));
 
     let backup = site.root.path().join("backup.db");
-    ReplicatedStore::backup(site.path(1), &backup).await.unwrap();
+    ReplicatedStore::salvage(site.path(1), &backup).await.unwrap();
     assert_eq!(get(&SqliteStore::open_existing(backup).await.unwrap(), "a").await.unwrap(), "third");
 }
 
@@ -99,7 +99,7 @@ async fn voter_starts_after_a_power_cut_that_leaves_a_log_of_zeros() {
         let mut site = stopped_voter().await;
         fs::write(site.file(1, "-wal"), vec![0; size]).unwrap();
         let backup = site.root.path().join("backup.db");
-        ReplicatedStore::backup(site.path(1), &backup).await.unwrap();
+        ReplicatedStore::salvage(site.path(1), &backup).await.unwrap();
         assert_eq!(get(&SqliteStore::open_existing(backup).await.unwrap(), "a").await.unwrap(), "first");
 
         site.start_all(&[1], &[1], Mode::OpenExisting).await;

@@ -136,7 +136,7 @@ async fn file_in_use_is_rejected() {
 async fn sqlite_store_rejects_the_file_of_a_voter() {
     let site = stopped_voter().await;
     let error = SqliteStore::open(site.path(1)).await.unwrap_err();
-    assert_matches!(&error, StoreError::InvalidContent(reason) if reason.contains("ReplicatedStore::backup"));
+    assert_matches!(&error, StoreError::InvalidContent(reason) if reason.contains("ReplicatedStore::salvage"));
 }
 
 #[tokio::test(start_paused = true)]
@@ -145,12 +145,12 @@ async fn backup_needs_a_voter_with_state_and_a_new_target() {
     let target = site.root.path().join("backup.db");
     site.start(2, &VOTERS, Mode::Open).await;
     site.await_stall(2, "needs all listed nodes").await;
-    assert!(ReplicatedStore::backup(site.path(2), &target).await.unwrap_err().to_string().contains("no state"));
-    assert!(ReplicatedStore::backup(site.path(3), &target).await.is_err());
+    assert!(ReplicatedStore::salvage(site.path(2), &target).await.unwrap_err().to_string().contains("no state"));
+    assert!(ReplicatedStore::salvage(site.path(3), &target).await.is_err());
     assert!(!target.exists() && !site.path(3).exists());
 
-    ReplicatedStore::backup(site.path(1), &target).await.unwrap();
+    ReplicatedStore::salvage(site.path(1), &target).await.unwrap();
     assert!(!site.file(1, "-wal").exists());
-    assert!(ReplicatedStore::backup(site.path(1), &target).await.unwrap_err().to_string().contains("already exists"));
+    assert!(ReplicatedStore::salvage(site.path(1), &target).await.unwrap_err().to_string().contains("already exists"));
     assert_eq!(get(&SqliteStore::open_existing(&target).await.unwrap(), "a").await.unwrap(), "first");
 }

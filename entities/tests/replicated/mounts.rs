@@ -53,7 +53,7 @@ async fn voter_on_a_read_only_volume_is_backed_up() {
     let read_only = site.path(2);
     let root = site.root.path().to_owned();
     let assert_backup = async |value: &str| {
-        ReplicatedStore::backup(&read_only, root.join(value)).await.unwrap();
+        ReplicatedStore::salvage(&read_only, root.join(value)).await.unwrap();
         assert_eq!(get(&SqliteStore::open_existing(root.join(value)).await.unwrap(), "a").await.unwrap(), value);
     };
     assert_backup("first").await;

@@ -19,7 +19,7 @@ async fn released_log_leads_to_the_released_state() {
         fs::copy(Path::new(FILES).join("state.db"), &expected).unwrap();
         fs::copy(Path::new(FILES).join(file), site.path(1)).unwrap();
         let backup = site.root.path().join("backup.db");
-        ReplicatedStore::backup(site.path(1), &backup).await.unwrap();
+        ReplicatedStore::salvage(site.path(1), &backup).await.unwrap();
         assert_content(&SqliteStore::open_existing(backup).await.unwrap()).await;
 
         // The new voters receive a snapshot.

@@ -19,7 +19,7 @@ async fn newest_backup(site: &Site, hosts: &[u8]) -> PathBuf {
     let mut backups = Vec::new();
     for host in hosts {
         let target = site.root.path().join(format!("backup-{host}.db"));
-        let info = ReplicatedStore::backup(site.path(*host), &target).await.unwrap();
+        let info = ReplicatedStore::salvage(site.path(*host), &target).await.unwrap();
         backups.push((info.term, info.index, target));
     }
     backups.into_iter().max().unwrap().2

@@ -83,7 +83,7 @@ pub(crate) async fn run(node: &Node, words: &[&str]) -> Result {
             let stalls = health.issues().iter().filter(|issue| matches!(issue, HealthIssue::Stalled { .. }));
             return Ok(stalls.map(ToString::to_string).collect());
         }
-        ["backup", path, target] => drop(ReplicatedStore::backup(path, target).await?),
+        ["backup", path, target] => drop(ReplicatedStore::salvage(path, target).await?),
         ["rows-of-backup", path] => return row_names(&SqliteStore::open_existing(path).await?).await,
         _ => panic!("unknown command {words:?}"),
     }

@@ -15,7 +15,7 @@ use crate::store::sqlite::files::beside;
 use crate::store::sqlite::opening::{Format, IfMissing, Reading, format};
 use crate::store::sqlite::{digest, store_error};
 
-/// The newest entry of the log that a [backup](super::ReplicatedStore::backup) contains.
+/// The newest entry of the log that a [salvaged copy](super::ReplicatedStore::salvage) contains.
 ///
 /// The term counts the elections of the store, and the index its entries. Of the backups of several voters, the newest has the
 /// highest `(term, index)`. A restore starts both numbers again.

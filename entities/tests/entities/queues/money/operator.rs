@@ -191,7 +191,7 @@ impl Operator {
         let mut backups = Vec::new();
         for voter in voters {
             let target = self.path(&format!("{name}-{voter}.db"));
-            let info = ReplicatedStore::backup(self.file_of(voter), &target).await.unwrap();
+            let info = ReplicatedStore::salvage(self.file_of(voter), &target).await.unwrap();
             backups.push((info.term, info.index, target));
         }
         backups.into_iter().max().unwrap().2
