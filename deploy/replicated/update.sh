@@ -78,7 +78,7 @@ update_dns
 wait_for "${pods[@]}"
 check "a power cut and a start without the volumes"
 
-"$program" backup "$work/auction-1.volume/auctions.db" "$work/backup.db" >/dev/null || fail "the backup has failed"
+"$program" salvage "$work/auction-1.volume/auctions.db" "$work/backup.db" >/dev/null || fail "the backup has failed"
 for pod in "${pods[@]}"; do
     delete_pod "$pod" KILL
     rm -r "$work/$pod.volume"
