@@ -497,7 +497,7 @@ impl Session {
 
     /// Returns whether messages may be lost on their way if the session ends now.
     pub(crate) fn may_lose_sent(&self, reason: DisconnectReason) -> bool {
-        !reason.is_orderly() && !lock(&self.sending).is_idle
+        (!reason.is_orderly() || self.is_lost.load(Ordering::Relaxed)) && !lock(&self.sending).is_idle
     }
 
     /// Ends the sending side, after the receiving side. Blocked sends fail. [`end_calls`](Self::end_calls) must follow.

@@ -146,19 +146,21 @@ impl Groups {
     /// Members with another message type are left out. See [`entries`](Self::entries).
     #[doc(alias = "get_members")]
     pub fn members<M: Message>(&self, group: Group<M>) -> Vec<Address<M>> {
-        self.view(group.name()).map_or_else(Vec::new, |view| self.addresses(&view.members))
+        self.view(group.name()).map_or_else(Vec::new, |view| self.addresses(group.name(), &view.members))
     }
 
     /// Returns the members on this node.
     #[doc(alias = "get_local_members")]
     pub fn local_members<M: Message>(&self, group: Group<M>) -> Vec<Address<M>> {
-        self.view(group.name()).map_or_else(Vec::new, |view| self.addresses(view.members_on(&self.shared.id())))
+        self.view(group.name())
+            .map_or_else(Vec::new, |view| self.addresses(group.name(), view.members_on(&self.shared.id())))
     }
 
-    fn addresses<M: Message>(&self, members: &[SnapshotMember]) -> Vec<Address<M>> {
+    fn addresses<M: Message>(&self, group: &str, members: &[SnapshotMember]) -> Vec<Address<M>> {
+        let group = Some(self.destination(group));
         let tag = schema::<M>().tag;
         let members = members.iter().filter(|member| *member.tag == *tag);
-        members.map(|member| Address::bound(member.mailbox_id.clone(), &self.shared)).collect()
+        members.map(|member| Address::bound(member.mailbox_id.clone(), &self.shared).found_by(group)).collect()
     }
 
     /// Returns the number of members of all message types. Each member counts once.

@@ -236,7 +236,10 @@ impl NodeTask {
         if let Some(endpoint) = self.shared.endpoint() {
             endpoint.round_trips().forget(&ended.peer);
         }
-        ended.is_lost.store(!reason.is_orderly(), std::sync::atomic::Ordering::Relaxed);
+        let is_unfinished =
+            |entry: &ConnectionEntry| entry.driver.as_ref().is_some_and(|driver| !driver.is_goaway_complete());
+        let is_cut_short = reason == DisconnectReason::Disconnected && self.entries_of(session).any(is_unfinished);
+        ended.is_lost.store(!reason.is_orderly() || is_cut_short, std::sync::atomic::Ordering::Relaxed);
         self.shared.end_session(&ended, reason);
         #[cfg(feature = "guests")]
         self.end_casts_of_guest(&ended);

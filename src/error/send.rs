@@ -33,7 +33,8 @@ pub enum SendError {
     ///
     /// Each address that has sent in the session returns the error once. For all other senders of a node together, it occurs
     /// once for each mailbox, each name, each group that gets casts, and each method and destination of a cast. These senders
-    /// get no error for a session that had no messages on their way, because it was idle or has ended in order.
+    /// get no error for a session that was idle or has ended in order, except for casts to a node by its name: it refuses them
+    /// during its shutdown. A call fails with this error only if its own address has sent messages.
     ///
     /// A node remembers at least the last 32,768 of these destinations. For the older ones, it fails one send to their node.
     #[error("session with {0} ended; earlier messages may be lost")]

@@ -308,6 +308,8 @@ impl Shared {
         // First, so that a send which waits for the next session finds the loss.
         if session.may_lose_sent(reason) {
             self.on_messages_lost(session);
+        } else if reason == DisconnectReason::Left {
+            self.on_peer_left(session);
         }
         self.sessions.remove(session);
         let leftover = session.end_messages(reason);

@@ -10,6 +10,7 @@ use super::Shared;
 use crate::error::SendError;
 use crate::event_log::target;
 use crate::id::NodeId;
+use crate::proto::sessions::SessionId;
 use crate::session::Session;
 use crate::session::destinations::{Destination, Recent};
 use crate::util::sync::lock;
@@ -24,6 +25,8 @@ pub(crate) struct Losses {
 #[derive(Debug)]
 struct Loss {
     peer: NodeId,
+    /// The last of the lost sessions, if its addresses are counted.
+    session: Option<SessionId>,
     /// Number of the addresses that have sent in the lost sessions, and have not reported that.
     senders: u64,
 }
@@ -36,9 +39,10 @@ impl Losses {
         result
     }
 
-    fn add(&self, peer: &NodeId, destinations: impl Iterator<Item = (Destination, u64)>) {
+    fn add(&self, peer: &NodeId, session: Option<SessionId>, destinations: impl Iterator<Item = (Destination, u64)>) {
         let add = |losses: &mut Recent<Loss>, destination, peer: &NodeId, senders| {
-            losses.entry(destination, || Loss { peer: peer.clone(), senders: 0 }).senders += senders;
+            let loss = losses.entry(destination, || Loss { peer: peer.clone(), session, senders: 0 });
+            (loss.session, loss.senders) = (session, loss.senders + senders);
         };
         self.change(|losses| {
             for (destination, senders) in destinations {
@@ -75,7 +79,7 @@ impl Shared {
         let destinations = destinations.iter().flatten().copied();
         let mut sent_to = lock(&session.sent_to);
         if sent_to.is_lost {
-            return self.losses.add(&session.peer, destinations.map(|destination| (destination, 1)));
+            return self.losses.add(&session.peer, Some(session.id), destinations.map(|destination| (destination, 1)));
         }
         for destination in destinations {
             sent_to.has_forgotten |= sent_to.senders.make_room().is_some();
@@ -89,8 +93,10 @@ impl Shared {
         for destination in destinations.iter().flatten().copied() {
             if sent_to.is_lost {
                 self.losses.change(|losses| {
-                    if let Some(Loss { peer, senders: senders @ 2.. }) = losses.remove(destination) {
-                        losses.entry(destination, || Loss { peer, senders: senders - 1 });
+                    let Some(mut loss) = losses.remove(destination) else { return };
+                    loss.senders -= u64::from(loss.session == Some(session.id));
+                    if loss.senders > 0 {
+                        losses.entry(destination, || loss);
                     }
                 });
             } else if let Some(senders @ 2..) = sent_to.senders.remove(destination) {
@@ -99,13 +105,25 @@ impl Shared {
         }
     }
 
+    /// Records that a cast names its node, so that it still goes there while that node refuses it.
+    pub(crate) fn on_cast_to_node(&self, session: &Session, destination: Destination) {
+        let mut sent_to = lock(&session.sent_to);
+        sent_to.casts_to_node.make_room();
+        sent_to.casts_to_node.entry(destination, || 1);
+    }
+
+    /// Takes over the destinations of the casts that a peer may have refused during its shutdown.
+    pub(super) fn on_peer_left(&self, session: &Session) {
+        self.losses.add(&session.peer, None, lock(&session.sent_to).casts_to_node.take());
+    }
+
     /// Takes over the destinations of a session whose messages may be lost.
     pub(super) fn on_messages_lost(&self, session: &Session) {
         let mut sent_to = lock(&session.sent_to);
         if !std::mem::replace(&mut sent_to.is_lost, true) && !sent_to.senders.is_empty() {
             tracing::debug!(target: target::MESSAGE, peer = %session.peer, "next sends report a possible loss");
             let others = sent_to.has_forgotten.then(|| (Destination::others_on(session.peer.name()), 1));
-            self.losses.add(&session.peer, sent_to.senders.take().chain(others));
+            self.losses.add(&session.peer, Some(session.id), sent_to.senders.take().chain(others));
         }
     }
 }
@@ -122,9 +140,9 @@ mod tests {
         let peer = NodeId::new(NodeName::parse("a@h").unwrap(), 1);
         let name = |number: usize| Destination::name("", &number.to_string());
         let is_reported = |destination| losses.check(&[Some(destination)]).is_err();
-        losses.add(&peer, (0..2 * KEPT_DESTINATIONS).map(|number| (name(number), 1)));
+        losses.add(&peer, None, (0..2 * KEPT_DESTINATIONS).map(|number| (name(number), 1)));
         assert!(!is_reported(Destination::others_on(peer.name())) && is_reported(name(0)) && !is_reported(name(0)));
-        losses.add(&peer, [(name(2 * KEPT_DESTINATIONS), 1)].into_iter());
+        losses.add(&peer, None, [(name(2 * KEPT_DESTINATIONS), 1)].into_iter());
         assert!(!is_reported(name(1)) && is_reported(Destination::others_on(peer.name())));
         assert!((KEPT_DESTINATIONS..=2 * KEPT_DESTINATIONS).all(|number| is_reported(name(number))));
         assert!(!losses.has_any());

@@ -46,6 +46,7 @@ impl Actor for Room {
 
     async fn stopping(&mut self, _: &ActorContext<Order>) {
         if let Some(neighbour) = &self.neighbour {
+            neighbour.call(Order::Ask).await.unwrap();
             neighbour.send(Order::Say(0)).await.unwrap();
         }
         sleep(millis(100)).await;

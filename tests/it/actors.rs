@@ -581,7 +581,8 @@ async fn panic_in_any_actor_callback_is_contained() {
         }
         async fn handle(&mut self, _: u64, context: &ActorContext<u64>) {
             assert_ne!(self.callback, "handle", "deliberate panic");
-            context.fail("deliberate failure");
+            // Only an actor that would restart anyway restarts after a panic of its hook.
+            if self.callback == "stopping" { context.fail("deliberate failure") } else { context.stop() }
         }
         fn undecodable(&mut self, _: &UndecodableMessage, _: &ActorContext<u64>) {
             panic!("deliberate panic")

@@ -27,6 +27,7 @@ enum Way {
     Tried,
     Retried,
     Picked,
+    Listed,
     CastToName,
     CastToGroup,
     CastToMethod,
@@ -86,6 +87,10 @@ impl Sender {
             Way::Tried => look_up()?.try_send(note).map_err(|unsent| unsent.error),
             Way::Retried => Retry::new().run(|| registry.send(DESK, Note(number))).await,
             Way::Picked => match node.groups().pick(DESKS, Pick::Random) {
+                Some(member) => member.send(note).await,
+                None => return Ok(false),
+            },
+            Way::Listed => match node.groups().members(DESKS).pop() {
                 Some(member) => member.send(note).await,
                 None => return Ok(false),
             },
@@ -181,7 +186,8 @@ async fn loss_of_messages_to_a_name_is_reported() {
 #[cfg(feature = "full")]
 async fn each_hole_in_numbered_messages_has_a_sign() {
     use Way::*;
-    for way in [Kept, Bound, Named, LookedUp, Tried, Retried, Picked, CastToName, CastToGroup, CastToMethod, Broadcast]
+    for way in
+        [Kept, Bound, Named, LookedUp, Tried, Retried, Picked, Listed, CastToName, CastToGroup, CastToMethod, Broadcast]
     {
         for seed in seeds(0..4) {
             assert!(count_holes(way, seed).await > 0, "{way:?}, seed {seed}: the first cut loses messages");
@@ -212,6 +218,33 @@ async fn kept_addresses_and_new_ones_each_report_a_loss_once() {
     kept.send(Note(6)).await.unwrap();
     assert_matches!(node.registry().send(DESK, Note(7)).await, Err(SendError::SessionEnded(_)));
     node.registry().send(DESK, Note(8)).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn sign_of_a_loss_is_neither_repeated_by_clones_nor_taken_by_others() {
+    let world = World::new(5);
+    let node = world.node("sender", 1).await;
+    let desk = start_desk(&world, 2, &node, &Arc::default()).await;
+    let kept = node.registry().wait_for(DESK).await.unwrap();
+    let heal = async || {
+        world.network.heal_all();
+        sleep(secs(60)).await;
+    };
+    kept.send(Note(1)).await.unwrap();
+    world.network.cut(ip(1), ip(2));
+    sleep(secs(20)).await;
+    heal().await;
+    assert_matches!(kept.clone().send(Note(2)).await, Err(SendError::SessionEnded(_)));
+    kept.clone().send(Note(3)).await.unwrap();
+
+    world.network.cut(ip(1), ip(2));
+    node.registry().send(DESK, Note(4)).await.unwrap();
+    let _ = node.disconnect(desk.name()).await;
+    heal().await;
+    assert_matches!(kept.send(Note(5)).await, Err(SendError::SessionEnded(_)), "that of the first session");
+    let unanswered = node.registry().call(DESK, |_: ReplyTo<()>| Note(6)).await;
+    assert!(!matches!(unanswered, Err(CallError::NotSent(_))), "{unanswered:?}");
+    assert_matches!(node.registry().send(DESK, Note(7)).await, Err(SendError::SessionEnded(_)));
 }
 
 #[tokio::test(start_paused = true)]

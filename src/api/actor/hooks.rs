@@ -3,6 +3,7 @@
 use std::any::TypeId;
 use std::future::poll_fn;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use tokio::task::coop::has_budget_remaining;
@@ -29,14 +30,15 @@ pub(super) fn has_stopping_hook<A: Actor>() -> bool {
     result_of(A::stopping) != TypeId::of::<NoHook>()
 }
 
-/// Runs a hook `stopping`, and tells a shutdown when it waits. A yield to other tasks is no wait.
+/// Runs a hook `stopping`, and tells a shutdown when it waits. A yield to other tasks is no wait, and neither is
+/// a call to a local actor, which the hook may need again.
 pub(super) fn run_stopping<'a>(
     mut hook: Pin<&'a mut (dyn Future<Output = ()> + Send + 'a)>,
     progress: &'a ActorProgress,
 ) -> impl Future<Output = ()> + Send + 'a {
     poll_fn(move |task| {
         let polled = hook.as_mut().poll(task);
-        if polled.is_pending() && has_budget_remaining() {
+        if polled.is_pending() && has_budget_remaining() && Arc::strong_count(&progress.local_calls) == 1 {
             progress.set_hook_waiting(true);
         }
         polled

@@ -445,7 +445,7 @@ impl<M: Message> fmt::Debug for Mailbox<M> {
 /// receives in a message or call is bound to this node. An address from another source, such as JSON or a file, must be
 /// bound with [`Address::bind`] before it can send.
 ///
-/// Each address, and each clone of it, reports the end of the session in which it last sent: see
+/// Each address, and each clone from before that end, reports the end of the session in which it last sent: see
 /// [`SendError::SessionEnded`].
 #[doc(alias = "pid")]
 pub struct Address<M: Message> {

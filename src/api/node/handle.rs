@@ -199,8 +199,8 @@ impl Node {
     ///    of entities, it runs no more timers, and serves only itself and the hosts that are stopping too.
     /// 3. **Stop the actors, for up to 8 s.** Each [`Supervisor`](crate::actor::Supervisor) stops its children. The
     ///    other actors that implement [`stopping`](crate::Actor::stopping) begin to stop in the reverse order of their starts,
-    ///    each as soon as the hook of the previous one waits. So a hook can send to an actor that has started earlier, until it
-    ///    first waits. The supervisors have their turn in the place of the last child that has started.
+    ///    each as soon as the hook of the previous one waits. So a hook can use the actors that have started earlier, until it
+    ///    first waits for anything but their replies. The supervisors have their turn in the place of the last child that has started.
     /// 4. **Hand over, for up to 5 s.** Outboxes forward their messages to the queues that they can reach, and the
     ///    hosts of entities leave.
     /// 5. **Flush, until 12 s after the start.** Publishers wait for their subscribers, and the host of queues leaves.

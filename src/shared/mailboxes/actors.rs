@@ -31,6 +31,7 @@ impl Actors {
             stopper,
             start: self.started.fetch_add(1, Ordering::Relaxed),
             is_hook_waiting: AtomicBool::new(false),
+            local_calls: Arc::default(),
             handled: AtomicU64::new(0),
             current_call: AtomicUsize::new(0),
             changed: LazyNotify::default(),
@@ -91,6 +92,8 @@ pub(crate) struct ActorProgress {
     pub(crate) start: u64,
     /// Whether its hook `stopping` has begun, and has had to wait.
     is_hook_waiting: AtomicBool,
+    /// During a shutdown, each of its open calls to a mailbox of this node has a clone.
+    pub(crate) local_calls: Arc<()>,
     /// Number of messages that were handled or skipped.
     handled: AtomicU64,
     /// Address of the call of the last message that the actor has read, or 0.

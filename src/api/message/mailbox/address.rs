@@ -67,7 +67,7 @@ impl RawAddress {
     /// Fails once if messages of other addresses to the same destination may be lost. An address that has sent reports only
     /// its own session.
     #[inline]
-    pub(crate) fn check_losses(&self, shared: &Shared) -> Result<(), SendError> {
+    pub(super) fn check_losses(&self, shared: &Shared) -> Result<(), SendError> {
         if shared.losses.has_any() { self.find_loss(shared) } else { Ok(()) }
     }
 

@@ -26,9 +26,11 @@ pub(super) struct UsedSessions {
 }
 
 impl UsedSessions {
-    /// Returns the state for a clone of the address.
+    /// Returns the state for a clone of the address. After the end of the session it is that of a new address, because each of
+    /// many short-lived clones would fail otherwise.
     pub(super) fn fork(&self) -> Self {
-        let last = lock(&self.last).clone().map(|last| SentIn { is_counted: false, ..last });
+        let last = lock(&self.last).clone();
+        let last = last.filter(|last| !last.session.is_closing()).map(|last| SentIn { is_counted: false, ..last });
         Self { last: Mutex::new(last), ..Self::default() }
     }
 

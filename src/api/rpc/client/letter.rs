@@ -121,10 +121,10 @@ fn send<'a>(
     by: Instant,
 ) -> RawFuture<'a, Result<Option<()>, SendError>> {
     match via {
-        Via::Local(call) => match address.check_local_losses(shared) {
-            Ok(()) => Box::pin(address.send_locally(shared, message, Some(by), call)),
-            Err(error) => Box::pin(std::future::ready(Err(error))),
-        },
+        Via::Local(None) if let Err(error) = address.check_local_losses(shared) => {
+            Box::pin(std::future::ready(Err(error)))
+        }
+        Via::Local(call) => Box::pin(address.send_locally(shared, message, Some(by), call)),
         Via::Remote(call) => Box::pin(address.send_remotely(shared, message, Some(by), call)),
     }
 }

@@ -186,6 +186,8 @@ impl MailboxAttempts {
         mut outcome: oneshot::Receiver<ReplyOutcome>,
     ) -> Result<Option<ReplyOutcome>, SendError> {
         let shared = &self.shared;
+        let caller = shared.lifecycle.is_shutting_down().then(|| shared.mailboxes.own_actor()).flatten();
+        let _open = caller.map(|actor| actor.local_calls.clone());
         let (received, failure) = ReceivedCall::local(call, to.serial());
         if let Some(guard) = self.guard.upgrade().filter(|_| message.encoded().is_none()) {
             guard.watch(&received);

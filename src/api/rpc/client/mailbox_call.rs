@@ -122,7 +122,6 @@ impl<M: Message> MailboxTarget<M> {
                 ));
             }
         };
-        address.raw.check_losses(self.shared()?)?;
         Ok((Recipient::Mailbox(address.id().clone()), Some(address)))
     }
 
