@@ -150,7 +150,7 @@ async fn count_holes(way: Way, seed: u64) -> usize {
     };
     let (mut accepted, mut signs) = (Vec::new(), BTreeSet::new());
     let sends = async {
-        for number in 0.. {
+        for number in 0..u64::MAX {
             match sender.send(way, number).await {
                 Ok(true) => accepted.push(number),
                 Err(SendError::SessionEnded(_)) => _ = signs.insert(number),

@@ -126,7 +126,8 @@ async fn handler_logs_within_the_span_of_its_call() {
     .unwrap();
     b.handle_inline(INLINE, move |n| (log_number(n), n).1).unwrap();
     b.handle_stream(STREAM, move |n, mut sink| async move {
-        (log_number(n), sink.send(n).await.unwrap()).1;
+        log_number(n);
+        sink.send(n).await.unwrap();
         Ok(())
     })
     .unwrap();

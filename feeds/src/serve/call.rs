@@ -115,7 +115,7 @@ pub(super) async fn serve(
         () = overdue => Ok(()),
     };
     drop(call);
-    Ok(outcome?)
+    outcome
 }
 
 impl Call<'_> {
