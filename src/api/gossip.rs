@@ -58,10 +58,9 @@ typed_name!(Topic<T>, MAX_TOPIC_LEN);
 
 /// Publishes values to all live nodes. Cheap to clone.
 ///
-/// Use gossip for small values that change rarely and may arrive late or not at all: a load level, or another
-/// hint that its sender repeats. No receiver learns of a value that the network has lost, so use a feed to invalidate a cache.
-/// Publications spread from node to node with the gossip of membership, within some gossip
-/// intervals.
+/// Use gossip for small values that change rarely and may arrive late or not at all: a load level, or another hint that its
+/// sender repeats. No receiver learns of a value that the network has lost, so use a feed to invalidate a cache.
+/// Publications spread from node to node with the gossip of membership, within some gossip intervals.
 ///
 /// Delivery is best effort. Each live node receives a publication at most once, and almost always once. Nodes that join
 /// later, are disconnected or die do not receive it afterwards. Publications are not ordered, neither across topics nor

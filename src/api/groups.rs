@@ -157,10 +157,12 @@ impl Groups {
     }
 
     fn addresses<M: Message>(&self, group: &str, members: &[SnapshotMember]) -> Vec<Address<M>> {
-        let group = Some(self.destination(group));
+        let part = |member: &MailboxId| Some(Destination::members_on(&self.scope, group, member.node().name()));
         let tag = schema::<M>().tag;
         let members = members.iter().filter(|member| *member.tag == *tag);
-        members.map(|member| Address::bound(member.mailbox_id.clone(), &self.shared).found_by(group)).collect()
+        members
+            .map(|member| Address::bound(member.mailbox_id.clone(), &self.shared).found_by(part(&member.mailbox_id)))
+            .collect()
     }
 
     /// Returns the number of members of all message types. Each member counts once.

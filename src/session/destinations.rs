@@ -32,6 +32,11 @@ impl Destination {
         Self::of(2, (scope, group))
     }
 
+    /// The members of a group on one node, in any of its generations.
+    pub(crate) fn members_on(scope: &str, group: &str, node: &NodeName) -> Self {
+        Self::of(5, (scope, group, node))
+    }
+
     /// `callee` is the name of a node, an owner or a group.
     pub(crate) fn method(callee: &str, method: &str) -> Self {
         Self::of(3, (callee, method))

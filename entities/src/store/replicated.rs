@@ -196,12 +196,13 @@ impl ReplicatedStore {
         Self::open_boxed(node, arguments).await
     }
 
-    /// Copies what one voter has to a new file for [`SqliteStore`](super::SqliteStore), if the voters are stopped or have lost
-    /// their quorum. For regular backups, use `distribute store backup`. The copy gets its name when it is complete and on the disk. The volume of the voter may be read-only.
+    /// Copies what one voter has to a new file for [`SqliteStore`](super::SqliteStore), if the voters are stopped or have
+    /// lost their quorum. For regular backups, use `distribute store backup`. The copy gets its name when it is complete
+    /// and on the disk. The volume of the voter may be read-only.
     ///
-    /// It has each write in the log of that voter, including unconfirmed ones. It has old data if the voter is behind,
-    /// or was removed from the store. For a file that has lost commits, it only logs a warning. Of the backups of a stopped quorum, the newest one has all
-    /// confirmed writes.
+    /// It has each write in the log of that voter, including unconfirmed ones. It has old data if the voter is behind, or
+    /// was removed from the store. For a file that has lost commits, it only logs a warning. Of the backups of a stopped
+    /// quorum, the newest one has all confirmed writes.
     ///
     /// To restore it, stop all nodes, delete the files of all present and former voters, and put the copy in the place of one
     /// voter's file. The restore verifies a digest, as [`SqliteStore::backup`](super::SqliteStore::backup) describes.

@@ -120,11 +120,11 @@ impl Node {
 
     /// Waits until this node is ready: it has the names and groups of the cluster, or has bootstrapped a new one.
     ///
-    /// Before that, [`Registry`](crate::registry::Registry) returns only the names received so far, and registrations
-    /// fail with [`NotReady`](crate::error::RegistryError::NotReady). Broadcasts and gathers wait. A node without seeds is ready at once. A node
-    /// that joins a cluster is ready when it has received all names and groups from a ready member. If all nodes start
-    /// at once, [`NodeBuilder::bootstrap_expect`](crate::node::NodeBuilder::bootstrap_expect) determines which of them
-    /// bootstraps the cluster. A ready member stays ready. A guest is ready only while it is connected to a gate.
+    /// Before that, [`Registry`](crate::registry::Registry) returns only the names received so far, and registrations fail
+    /// with [`NotReady`](crate::error::RegistryError::NotReady). Broadcasts and gathers wait. A node without seeds is ready
+    /// at once. A node that joins a cluster is ready when it has received all names and groups from a ready member. If all
+    /// nodes start at once, [`NodeBuilder::bootstrap_expect`](crate::node::NodeBuilder::bootstrap_expect) determines which
+    /// of them bootstraps the cluster. A ready member stays ready. A guest is ready only while it is connected to a gate.
     ///
     /// This function has no timeout. A node that finds no other member waits forever. After a minute it logs a warning
     /// with the cause, and repeats it at doubling intervals of up to six hours.
@@ -198,9 +198,10 @@ impl Node {
     ///    has handled the messages that have arrived. Gates stop, except for their feeds. If this node is the last host
     ///    of entities, it runs no more timers, and serves only itself and the hosts that are stopping too.
     /// 3. **Stop the actors, for up to 8 s.** Each [`Supervisor`](crate::actor::Supervisor) stops its children. The
-    ///    other actors that implement [`stopping`](crate::Actor::stopping) begin to stop in the reverse order of their starts,
-    ///    each as soon as the hook of the previous one waits. So a hook can use the actors that have started earlier, until it
-    ///    first waits for anything but their replies. The supervisors have their turn in the place of the last child that has started.
+    ///    other actors that implement [`stopping`](crate::Actor::stopping) begin to stop in the reverse order of their
+    ///    starts, each as soon as the hook of the previous one waits. So a hook can use the actors that have started
+    ///    earlier, until it first waits for anything but their replies. The supervisors have their turn in the place of the
+    ///    last child that has started.
     /// 4. **Hand over, for up to 5 s.** Outboxes forward their messages to the queues that they can reach, and the
     ///    hosts of entities leave.
     /// 5. **Flush, until 12 s after the start.** Publishers wait for their subscribers, and the host of queues leaves.

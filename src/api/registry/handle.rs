@@ -66,12 +66,12 @@ use crate::views::subscription::Subscription;
 /// [`ConflictResolver`](crate::registry::ConflictResolver) runs, the older claim keeps the name.
 ///
 /// The losing mailbox closes: its reader receives the remaining messages, and an actor then stops. Its
-/// [`Registration`](crate::registry::Registration) reports the loss, and subscribers receive [`NameChangeReason::Conflict`]. To
-/// let the mailbox go on without the name, register it with
-/// [`keep_open_on_loss`](crate::registry::Register::keep_open_on_loss). A claim is lost only after the node of the other claim
-/// has confirmed that it still has the name. If the two nodes cannot reach each other, a third node forwards the
-/// request and the response. A node that learns of the loss first shows the loser until it receives the winner, for at
-/// most [`grant_timeout`](crate::config::RegistryConfig::grant_timeout), so subscribers see one change of the owner.
+/// [`Registration`](crate::registry::Registration) reports the loss, and subscribers receive
+/// [`NameChangeReason::Conflict`]. To let the mailbox go on without the name, register it with
+/// [`keep_open_on_loss`](crate::registry::Register::keep_open_on_loss). A claim is lost only after the node of the other
+/// claim has confirmed that it still has the name. If the two nodes cannot reach each other, a third node forwards the
+/// request and the response. A node that learns of the loss first shows the loser until it receives the winner, for at most
+/// [`grant_timeout`](crate::config::RegistryConfig::grant_timeout), so subscribers see one change of the owner.
 ///
 /// # Scopes
 /// A registry belongs to the default scope, which contains all nodes, unless it is created by

@@ -178,11 +178,11 @@ impl<Q: Send + 'static, R: Send + 'static> Call<Q, R> {
     /// A later call to the same node starts after it, if both requests have at most 4 KiB and the connection has one
     /// [call stream](crate::config::QuicConfig::call_streams).
     ///
-    /// The request is delivered at most once, and may be lost if the session ends. The next cast of this method to the
-    /// same destination then fails with [`SendError::SessionEnded`]. The caller is not notified of other failures.
-    /// An unknown method, an overloaded node and a panic of the handler are only counted by the callee, in
-    /// [`CallStats::failed_casts`](crate::stats::CallStats::failed_casts). The handler continues when the session with
-    /// the caller ends, and its response is dropped.
+    /// The request is delivered at most once, and may be lost if the session ends. The next cast of this method to the same
+    /// destination then fails with [`SendError::SessionEnded`]. The caller is not notified of other failures. An unknown
+    /// method, an overloaded node and a panic of the handler are only counted by the callee, in
+    /// [`CallStats::failed_casts`](crate::stats::CallStats::failed_casts). The handler continues when the session with the
+    /// caller ends, and its response is dropped.
     ///
     /// The [`timeout`](Self::timeout) limits the time to connect and to wait for buffer space, and separately the time
     /// of the handler. Within a handler, a cast can outlive the call of the handler.
