@@ -46,6 +46,8 @@ struct Ledger {
 
 async fn start_desk(world: &World, host: u8, seed: &Node, ledger: &Arc<Mutex<Ledger>>) -> Node {
     let node = world.builder("desk", host).join(seed.name()).start().await.unwrap();
+    let of_method = ledger.clone();
+    node.handle_inline(NOTE, move |Note(number)| _ = of_method.lock().unwrap().received.insert(number)).unwrap();
     within(secs(60), node.ready()).await.unwrap();
     let mut mailbox = node.mailbox::<Note>();
     within(secs(120), async {
@@ -55,8 +57,6 @@ async fn start_desk(world: &World, host: u8, seed: &Node, ledger: &Arc<Mutex<Led
     })
     .await;
     node.groups().join(DESKS, &mailbox).unwrap();
-    let of_method = ledger.clone();
-    node.handle_inline(NOTE, move |Note(number)| _ = of_method.lock().unwrap().received.insert(number)).unwrap();
     let ledger = ledger.clone();
     tokio::spawn(async move {
         while let Some(Note(number)) = mailbox.recv().await {
