@@ -156,7 +156,7 @@ pub struct Publication<T> {
     /// Published value.
     pub value: T,
     /// Number of publications of this topic that have reached this node since the previous one, and that this subscriber was
-    /// too slow for or could not decode. Those that have never reached this node are not counted, so zero does not prove that
+    /// too slow for or could not decode. Publications that the network has lost are not counted, so zero does not prove that
     /// nothing is missing.
     #[doc(alias = "lagged")]
     pub missed: u64,

@@ -97,7 +97,7 @@ impl<V> Recent<V> {
 pub(crate) struct SentTo {
     /// Number of the addresses or casts for each destination.
     pub(crate) senders: Recent<u64>,
-    /// Those that even an orderly shutdown of the peer can lose.
+    /// Destinations of the casts that name the peer. It refuses them during an orderly shutdown.
     pub(crate) casts_to_node: Recent<u64>,
     pub(crate) has_forgotten: bool,
     /// Whether the session has ended with a possible loss, so that its node has taken over the destinations.

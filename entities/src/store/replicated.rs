@@ -196,7 +196,7 @@ impl ReplicatedStore {
         Self::open_boxed(node, arguments).await
     }
 
-    /// Copies what one voter has to a new file for [`SqliteStore`](super::SqliteStore), if the voters are stopped or have
+    /// Copies the data of one voter to a new file for [`SqliteStore`](super::SqliteStore), if the voters are stopped or have
     /// lost their quorum. For regular backups, use `distribute store backup`. The copy gets its name when it is complete
     /// and on the disk. The volume of the voter may be read-only.
     ///

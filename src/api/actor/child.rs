@@ -58,7 +58,7 @@ impl Child {
         }
     }
 
-    /// Returns whether the actor does not restart, whatever its policy says.
+    /// Returns whether the application or the supervisor has stopped the actor permanently.
     pub(super) fn must_end(&self) -> bool {
         let signals = self.status.signals.borrow();
         signals.is_stop_requested || signals.end.is_some()

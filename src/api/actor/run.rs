@@ -218,7 +218,7 @@ impl<A: Actor> Run<A> {
 /// Facts from before the hook `stopping`, which hold even if it panics.
 #[derive(Default)]
 struct EndOfRun {
-    /// Whether the actor does not restart, whatever the limit of restarts allows.
+    /// Whether the actor was stopped, or its policy has no restart for this end.
     is_final: bool,
     /// Time for which the limit of restarts was checked.
     checked_at: Option<Instant>,

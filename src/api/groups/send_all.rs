@@ -92,7 +92,7 @@ impl Groups {
 ///
 /// On a node that is not [ready](crate::Node::ready), the message first waits for that, and only then takes its place in the
 /// order. It fails with [`SendError::NotReady`] after [`RegistryConfig::timeout`](crate::config::RegistryConfig::timeout), or at
-/// once without a patience.
+/// once if the patience is zero.
 ///
 /// # Cancel safety
 /// If the future is dropped before its first poll, nothing is sent. Afterwards, the members for which the message still

@@ -66,7 +66,7 @@ impl Audit<'_> {
         })
     }
 
-    /// Compares a named body with the one that its value writes.
+    /// Encodes the decoded value again, and compares the result with this named body.
     fn compare(&self, body: &[u8], is_readable: impl FnOnce() -> bool) -> Option<Lost> {
         let written = (self.written)().ok().filter(|written| written != body)?;
         let (texts, later) = (Texts::of(body)?, Texts::of(&written)?);

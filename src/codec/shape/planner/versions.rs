@@ -115,7 +115,7 @@ impl Planner<'_> {
     }
 
     /// Returns the reason for a refusal if two messages contain different versions of a type that no operation reaches. `own`
-    /// has those of the reader, and `remedy` is for a reader with the later version.
+    /// lists the reader's hidden versions. The reason ends with `remedy` if the reader's version is the later one.
     fn other_hidden_version(
         &mut self,
         from: PartId,
