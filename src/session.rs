@@ -181,6 +181,8 @@ pub(crate) struct Session {
     mailbox_calls: MailboxCalls,
     /// See [`Session::drained`].
     is_drained: AtomicBool,
+    /// Whether this node has reported to the peer that it has discarded messages or casts.
+    pub(crate) has_discarded: AtomicBool,
     pub(crate) directory: Mutex<ReorderBuffer>,
     /// Held while directory frames are passed to the node task, so that frames from two connections keep their order.
     pub(crate) directory_turn: tokio::sync::Mutex<()>,
@@ -268,6 +270,7 @@ impl Session {
             mailbox_calls: MailboxCalls::default(),
             blocked_meter,
             is_drained: AtomicBool::new(false),
+            has_discarded: AtomicBool::new(false),
             directory: Mutex::default(),
             directory_turn: tokio::sync::Mutex::default(),
             monitors: AtomicUsize::new(0),

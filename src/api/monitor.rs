@@ -33,7 +33,7 @@ pub enum MonitorTarget {
     /// the monitor reports [`DownReason::Disconnected`] at once. To avoid this, [connect](crate::Node::connect) first.
     NodeName(NodeName),
     /// The owner of a name, as far as this node knows. If there is none, the monitor reports [`DownReason::NotFound`]
-    /// at once.
+    /// at once, or [`DownReason::Disconnected`] if the node is not [ready](crate::Node::ready).
     Name {
         /// The scope of the name. Empty for the default scope.
         scope: String,
@@ -63,6 +63,7 @@ impl MonitorTarget {
             },
             Self::Name { scope, name } => match shared.owner_of(&scope, &name) {
                 Some(mailbox_id) => (Self::Mailbox(mailbox_id.clone()), Ok(Target::Mailbox(mailbox_id))),
+                None if shared.lacks_groups() => (Self::Name { scope, name }, Err(DownReason::Disconnected)),
                 None => (Self::Name { scope, name }, Err(DownReason::NotFound)),
             },
         }

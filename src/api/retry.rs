@@ -20,8 +20,8 @@ use crate::error::{Effect, Retryable};
 /// operation, such as a call to an actor or a mailbox. It has no budget. Without a policy, the library only repeats a
 /// call to a group on another member, and a call to an entity on its next host.
 ///
-/// A send that fails with [`SendError::SessionEnded`](crate::error::SendError::SessionEnded) is not retried, because
-/// that error is the only sign that *earlier* messages may be lost.
+/// A send that fails with [`SendError::SessionEnded`](crate::error::SendError::SessionEnded) or
+/// [`SendError::Discarded`](crate::error::SendError::Discarded) is not retried, because that error is the only sign that *earlier* messages may be lost.
 ///
 /// The delay between attempts doubles each time. A random part of up to the same length is added, so that many clients
 /// with the same failure do not retry at the same moment.

@@ -34,6 +34,8 @@ pub(crate) struct DeliveryPass<'a> {
     readers: Vec<Waker>,
     /// Addressed mailboxes that do not exist.
     closes: Vec<u64>,
+    /// Those of them whose messages were neither calls nor broadcasts.
+    discarding: Vec<u64>,
     /// Received broadcast frames, each with its mailboxes that do not exist.
     delivered: Vec<(u64, Vec<u64>)>,
     /// Gaps before the current frame.
@@ -58,6 +60,7 @@ impl<'a> DeliveryPass<'a> {
             to: None,
             readers: Vec::new(),
             closes: Vec::new(),
+            discarding: Vec::new(),
             delivered: Vec::new(),
         })
     }
@@ -119,8 +122,12 @@ impl<'a> DeliveryPass<'a> {
             return Err(CloseCode::FRAME_TOO_LARGE);
         }
         let messages = batch_len.unwrap_or(1) as u64;
+        let (mailbox, is_call) = (head.mailbox, call.is_some());
         let batch = self.batch(&head, call, detach(bodies), batch_len)?;
         let is_taken = self.receive(head, batch, size, None)?;
+        if !is_taken && !is_call {
+            self.discarding.push(mailbox);
+        }
         self.count(is_taken, messages, |received| received.message(messages, size));
         Ok(())
     }
@@ -228,7 +235,7 @@ impl<'a> DeliveryPass<'a> {
             self.readers.extend(sink.deliver(&mut self.inbox.ready));
         }
         let due = self.inbox.take_due_downs();
-        let Self { session, shared, inbox, readers, closes, delivered, was_watching, .. } = self;
+        let Self { session, shared, inbox, readers, closes, discarding, delivered, was_watching, .. } = self;
         session.messages().after_delivery(inbox, was_watching);
         wake_all(readers, Waker::wake);
         for (monitor, reason) in due {
@@ -236,6 +243,9 @@ impl<'a> DeliveryPass<'a> {
         }
         if !closes.is_empty() {
             session.messages().refuse_mailboxes(&closes)?;
+        }
+        if !discarding.is_empty() {
+            session.messages().refuse_messages(discarding)?;
         }
         if delivered.is_empty() { Ok(()) } else { session.messages().ack_broadcasts(delivered) }
     }

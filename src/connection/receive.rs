@@ -12,6 +12,7 @@ use crate::proto::streams::{LargeItem, Notice};
 use crate::session::Session;
 use crate::session::calls::items::CallEnd;
 use crate::session::calls::outgoing::{CallOutcome, CompletedCall};
+use crate::session::destinations::Recipient;
 use crate::session::lane::Direction;
 use crate::session::schemas::PeerSchemas;
 use crate::shared::Shared;
@@ -225,6 +226,16 @@ impl ConnectionDriver {
             ControlFrame::GoAway { code, streams } => {
                 let outputs = lock(&self.clock).on_goaway(code, streams, now());
                 self.apply(outputs);
+            }
+            ControlFrame::MessagesDiscarded { mailbox } => {
+                if let Some(shared) = self.shared.upgrade() {
+                    shared.on_discard_reported(session, Recipient::Mailbox(mailbox));
+                }
+            }
+            ControlFrame::CastsDiscarded { method } => {
+                if let Some(shared) = self.shared.upgrade() {
+                    shared.on_discard_reported(session, Recipient::Method(&method));
+                }
             }
             ControlFrame::CastsPileUp => {
                 if let Some(shared) = self.shared.upgrade() {

@@ -169,6 +169,7 @@ impl Shared {
         let dial_by = by.max(schedule.flush().min(now() + CLOSING_STEP));
         self.wait_until(dial_by, self.dials_finished()).await;
         let deadline = schedule.closing(now());
+        self.report_unread();
         self.command(Command::Stop { by, step_timeout: schedule.closing_step(now()) });
         self.stopped().await;
         let _ = timeout_at(deadline.min(now() + ACTOR_END_TIMEOUT).into(), self.actors_ended()).await;

@@ -9,8 +9,8 @@ use crate::id::{MailboxId, NodeId, NodeName};
 /// A message, request, publication or response was not sent. The effect is always
 /// [`Effect::NotDone`](crate::Effect::NotDone).
 ///
-/// A successful send does not guarantee delivery. An accepted message may be lost when the session ends. The next send
-/// to the same destination then returns [`SendError::SessionEnded`].
+/// A successful send does not guarantee delivery. If an accepted message may be lost, the next send to the same destination
+/// returns [`SendError::SessionEnded`], [`SendError::Discarded`] or [`SendError::MailboxClosed`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum SendError {
@@ -33,12 +33,19 @@ pub enum SendError {
     ///
     /// Each address that has sent in the session returns the error once. For all other senders of a node together, it occurs
     /// once for each mailbox, each name, each group that gets casts, and each method and destination of a cast. These senders
-    /// get no error for a session that was idle or has ended in order, except for casts to a node by its name: it refuses them
-    /// during its shutdown. A call fails with this error only if its own address has sent messages.
+    /// get no error for a session that was idle or has ended in order. A call fails with this error only if its own address has sent messages.
     ///
     /// A node remembers at least the last 32,768 of these destinations. For the older ones, it fails one send to their node.
     #[error("session with {0} ended; earlier messages may be lost")]
     SessionEnded(NodeId),
+    /// That node has discarded earlier messages or casts to the same name, group or method, or may have. This message was
+    /// not sent, and the next send works again. The error counts as permanent, so that no retry hides it.
+    ///
+    /// A node discards the unread messages of a mailbox that closes, and those that arrive afterwards. Messages that are unread
+    /// when it stops count too. It discards a cast if it does not serve the method, is overloaded, or is draining. The error
+    /// occurs once for all senders of a node together. Nodes of version 0.1 do not report what they discard.
+    #[error("{0} has discarded earlier messages to this destination")]
+    Discarded(NodeId),
     /// This node is not [ready](crate::Node::ready), so it does not know the members of the group.
     #[error("node does not know the groups of the cluster yet; see `Node::ready`")]
     NotReady,
@@ -111,6 +118,7 @@ pub enum SendError {
 retryable!(SendError {
     permanent: Self::TooLarge { .. }
         | Self::SessionEnded(_)
+        | Self::Discarded(_)
         | Self::Codec(_)
         | Self::TypeMismatch { .. }
         | Self::StreamClosed
@@ -132,6 +140,11 @@ fn mismatch(expected: &str, found: &str) -> String {
 }
 
 impl SendError {
+    /// Returns whether the error is about earlier messages. It occurs only once, so it must reach the program.
+    pub(crate) fn reports_loss(&self) -> bool {
+        matches!(self, Self::SessionEnded(_) | Self::Discarded(_))
+    }
+
     /// Returns the error for a failed attempt to connect.
     pub(crate) fn not_connected(node: &NodeName, source: ConnectError) -> Self {
         match source {

@@ -93,11 +93,13 @@ pub(crate) fn on_control_frame(frame: &ControlFrame) -> Result<Handling, CloseCo
         | ControlFrame::GoAwayAck
         | ControlFrame::CallsDrained
         | ControlFrame::GateImpaired { .. }
+        | ControlFrame::CastsDiscarded { .. }
         | ControlFrame::PauseStream { .. } => Ok(Handling::Accept),
         ControlFrame::ObservedAddress { .. } | ControlFrame::CastsPileUp => Ok(Handling::Skip),
         ControlFrame::HelloAck
         | ControlFrame::Blocked { .. }
         | ControlFrame::MailboxClosed { .. }
+        | ControlFrame::MessagesDiscarded { .. }
         | ControlFrame::Undecodable { .. }
         | ControlFrame::BroadcastAck { .. }
         | ControlFrame::SharedCredit { .. }

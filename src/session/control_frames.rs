@@ -15,6 +15,9 @@ pub(crate) struct ControlFrames {
     reports: BTreeMap<u64, ReadReport>,
     pub(super) broadcasts_received: Option<u64>,
     closed_mailboxes: BTreeSet<u64>,
+    /// Recipients that have discarded messages or casts of the peer.
+    pub(super) discarding_mailboxes: BTreeSet<u64>,
+    pub(super) discarding_methods: BTreeSet<String>,
     pub(crate) casts_pile_up: bool,
     /// Numbers of undecodable messages from the peer, by reason.
     undecodable: [u64; DecodeFailure::ALL.len()],
@@ -66,6 +69,8 @@ impl ControlFrames {
             || self.grants.iter().any(Option::is_some)
             || self.demands.iter().any(Option::is_some)
             || !self.closed_mailboxes.is_empty()
+            || !self.discarding_mailboxes.is_empty()
+            || !self.discarding_methods.is_empty()
             || !self.broadcast_acks.is_empty()
     }
 
@@ -97,6 +102,12 @@ impl ControlFrames {
         }
         for mailbox in std::mem::take(&mut self.closed_mailboxes) {
             ControlFrame::MailboxClosed { mailbox }.encode(bytes);
+        }
+        for mailbox in std::mem::take(&mut self.discarding_mailboxes) {
+            ControlFrame::MessagesDiscarded { mailbox }.encode(bytes);
+        }
+        for method in std::mem::take(&mut self.discarding_methods) {
+            ControlFrame::CastsDiscarded { method }.encode(bytes);
         }
         bytes.append(&mut self.broadcast_acks);
     }

@@ -1,6 +1,6 @@
 //! The destinations to which a session has accepted messages.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::hash::{BuildHasher, Hash};
 use std::num::NonZeroU64;
 
@@ -12,7 +12,7 @@ use crate::id::{MailboxId, NodeName};
 pub(crate) const KEPT_DESTINATIONS: usize = 32_768;
 
 /// Hash of something by which a sender finds its receiver.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct Destination(pub(crate) NonZeroU64);
 
 impl Destination {
@@ -45,6 +45,44 @@ impl Destination {
     /// Stands for the destinations on a node that were forgotten.
     pub(crate) fn others_on(node: &NodeName) -> Self {
         Self::of(4, node)
+    }
+}
+
+/// Something on a node that takes messages or casts, and may discard them.
+#[derive(Clone, Copy, Debug, Hash)]
+pub(crate) enum Recipient<'a> {
+    Mailbox(u64),
+    Method(&'a str),
+}
+
+/// The destinations that have recently led to each recipient.
+#[derive(Debug, Default)]
+pub(crate) struct Routes {
+    newer: BTreeSet<(u64, Destination)>,
+    older: BTreeSet<(u64, Destination)>,
+    has_forgotten: bool,
+}
+
+impl Routes {
+    pub(crate) fn add(&mut self, recipient: Recipient<'_>, destination: Destination) {
+        if self.newer.len() >= KEPT_DESTINATIONS {
+            self.has_forgotten |= !self.older.is_empty();
+            self.older = std::mem::take(&mut self.newer);
+        }
+        self.newer.insert((FixedState::default().hash_one(recipient), destination));
+    }
+
+    /// Removes the destinations of a recipient on `node`.
+    pub(crate) fn take(&mut self, recipient: Recipient<'_>, node: &NodeName) -> Vec<Destination> {
+        let hash = FixedState::default().hash_one(recipient);
+        let range = (hash, Destination(NonZeroU64::MIN))..=(hash, Destination(NonZeroU64::MAX));
+        let routes =
+            [&mut self.newer, &mut self.older].into_iter().flat_map(|it| it.extract_if(range.clone(), |_| true));
+        let mut destinations: Vec<_> = routes.map(|(_, destination)| destination).collect();
+        if destinations.is_empty() && self.has_forgotten {
+            destinations.push(Destination::others_on(node));
+        }
+        destinations
     }
 }
 
@@ -97,8 +135,8 @@ impl<V> Recent<V> {
 pub(crate) struct SentTo {
     /// Number of the addresses or casts for each destination.
     pub(crate) senders: Recent<u64>,
-    /// Destinations of the casts that name the peer. It refuses them during an orderly shutdown.
-    pub(crate) casts_to_node: Recent<u64>,
+    /// A route is added before its message is offered, so that no report of the peer can overtake it.
+    pub(crate) routes: Routes,
     pub(crate) has_forgotten: bool,
     /// Whether the session has ended with a possible loss, so that its node has taken over the destinations.
     pub(crate) is_lost: bool,

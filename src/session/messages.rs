@@ -11,6 +11,7 @@ use crate::session::batch::MessageBatch;
 use crate::session::blocked::{BlockedSend, SendOutcome, SendRejection};
 use crate::session::budgets::PoolChange;
 use crate::session::control_frames::ControlFrames;
+use crate::session::destinations::{Destination, Recipient};
 use crate::session::fates::{Fate, LazyFates, Whereabouts};
 use crate::session::inbox::Inbox;
 use crate::session::outbox::broadcast::GroupMessage;
@@ -25,6 +26,9 @@ pub(crate) const MAILBOX_INTERVAL: Duration = Duration::from_millis(50);
 /// Maximum number of queued `MailboxClosed` frames that the peer has not read. All members of a large group may close
 /// at once.
 const MAX_CLOSES: usize = 256 * 1024;
+
+/// Maximum number of methods with discarded casts whose reports the peer has not read.
+const MAX_CAST_DISCARDS: usize = 4096;
 
 /// Maximum size of queued broadcast acks that the peer has not read, in bytes.
 const MAX_UNREAD_ACKS: usize = 1 << 20;
@@ -86,6 +90,32 @@ impl Messages<'_> {
     /// Returns the number of a schema in this session, or `None` if the session has reached its limit.
     pub(crate) fn declare(self, schema: &Schema) -> Option<u64> {
         lock(&self.0.sending).outbox.declare(schema)
+    }
+
+    /// Records by which name or group a sender has found a recipient on the peer.
+    pub(crate) fn add_route(self, recipient: Recipient<'_>, found_by: Option<Destination>) {
+        if let Some(destination) = found_by {
+            lock(&self.0.sent_to).routes.add(recipient, destination);
+        }
+    }
+
+    /// Reports to the peer that mailboxes have discarded its messages. Returns the number of reports that it has not read.
+    pub(crate) fn report_discarded(self, mailboxes: impl IntoIterator<Item = u64>) -> usize {
+        self.0.has_discarded.store(true, Ordering::Relaxed);
+        self.push_control(|control| {
+            control.discarding_mailboxes.extend(mailboxes);
+            control.discarding_mailboxes.len()
+        })
+    }
+
+    /// Reports to the peer that its cast was rejected.
+    pub(crate) fn report_discarded_cast(self, method: &str) -> Result<(), CloseCode> {
+        self.0.has_discarded.store(true, Ordering::Relaxed);
+        let unread = self.push_control(|control| {
+            control.discarding_methods.insert(method.to_owned());
+            control.discarding_methods.len()
+        });
+        if unread > MAX_CAST_DISCARDS { Err(CloseCode::LIMIT_REACHED) } else { Ok(()) }
     }
 
     /// Sends a message to a mailbox of the peer. Messages are written in the order in which they were accepted.
@@ -176,6 +206,11 @@ impl Messages<'_> {
     pub(crate) fn ack_broadcasts(self, delivered: Vec<(u64, Vec<u64>)>) -> Result<(), CloseCode> {
         let unread = self.push_control(|control| control.ack_broadcasts(delivered));
         if unread > MAX_UNREAD_ACKS { Err(CloseCode::LIMIT_REACHED) } else { Ok(()) }
+    }
+
+    /// Reports to the peer that it has sent messages to mailboxes that do not exist.
+    pub(crate) fn refuse_messages(self, mailboxes: Vec<u64>) -> Result<(), CloseCode> {
+        if self.report_discarded(mailboxes) > MAX_CLOSES { Err(CloseCode::LIMIT_REACHED) } else { Ok(()) }
     }
 
     /// Reports to the peer that these mailboxes do not exist.

@@ -16,6 +16,7 @@ use crate::id::{MailboxId, NodeId};
 use crate::proto::flow::{BroadcastCounts, MESSAGE_OVERHEAD};
 use crate::session::Session;
 use crate::session::blocked::{SendOutcome, SendRejection};
+use crate::session::destinations::{Destination, Recipient};
 use crate::session::fates::{Fate, Fates, LazyFates, Whereabouts};
 use crate::session::mailbox_calls::OutgoingCall;
 use crate::session::outbox::broadcast::{GroupMessage, Mode};
@@ -36,6 +37,7 @@ pub(crate) type Offered = (Arc<Session>, Result<SendOutcome, SendRejection>);
 #[derive(Debug)]
 pub(crate) struct DialledMessage {
     pub(crate) mailbox: u64,
+    pub(crate) found_by: Option<Destination>,
     pub(crate) schema: &'static Schema,
     pub(crate) trace: Option<TraceContext>,
     pub(crate) body: Bytes,
@@ -308,8 +310,6 @@ impl Shared {
         // First, so that a send which waits for the next session finds the loss.
         if session.may_lose_sent(reason) {
             self.on_messages_lost(session);
-        } else if reason == DisconnectReason::Left {
-            self.on_peer_left(session);
         }
         self.sessions.remove(session);
         let leftover = session.end_messages(reason);
@@ -362,8 +362,9 @@ impl Shared {
 }
 
 fn offer(session: &Arc<Session>, message: DialledMessage) {
-    let DialledMessage { mailbox, schema, trace, body, call, needs_connection, done } = message;
+    let DialledMessage { mailbox, found_by, schema, trace, body, call, needs_connection, done } = message;
     let messages = session.messages();
+    messages.add_route(Recipient::Mailbox(mailbox), found_by);
     if body.len() <= session.max_message
         && let Some(schema) = messages.declare(schema)
     {

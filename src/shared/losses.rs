@@ -1,6 +1,7 @@
 //! Losses of messages that no sender has learned of yet.
 //!
-//! An address reports the end of its own session. For a sender that keeps no address, the node remembers the loss.
+//! An address reports the end of its own session. For a sender that keeps no address, the node remembers the loss,
+//! and also those that a recipient has caused.
 
 use std::collections::HashSet;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -12,7 +13,7 @@ use crate::event_log::target;
 use crate::id::NodeId;
 use crate::proto::sessions::SessionId;
 use crate::session::Session;
-use crate::session::destinations::{Destination, Recent};
+use crate::session::destinations::{Destination, Recent, Recipient};
 use crate::util::sync::lock;
 
 #[derive(Debug, Default)]
@@ -25,7 +26,7 @@ pub(crate) struct Losses {
 #[derive(Debug)]
 struct Loss {
     peer: NodeId,
-    /// The last of the lost sessions, if its addresses are counted.
+    /// The last of the lost sessions, or `None` if the last loss was caused by the recipient.
     session: Option<SessionId>,
     /// Number of the addresses that have sent in the lost sessions, and have not reported that.
     senders: u64,
@@ -53,6 +54,14 @@ impl Losses {
         });
     }
 
+    /// Records that a recipient on `node` has discarded messages, which were sent to some of these destinations.
+    pub(crate) fn on_discarded(&self, node: &NodeId, destinations: Vec<Destination>) {
+        if !destinations.is_empty() {
+            tracing::debug!(target: target::MESSAGE, %node, "next sends report discarded messages");
+            self.add(node, None, destinations.into_iter().map(|destination| (destination, 1)));
+        }
+    }
+
     #[inline]
     pub(crate) fn has_any(&self) -> bool {
         self.has_any.load(Ordering::Acquire)
@@ -69,7 +78,11 @@ impl Losses {
             return Ok(());
         }
         let taken: Vec<_> = self.change(|losses| destinations().filter_map(|it| losses.remove(it)).collect());
-        taken.into_iter().next().map_or(Ok(()), |loss| Err(SendError::SessionEnded(loss.peer)))
+        match taken.into_iter().next() {
+            None => Ok(()),
+            Some(Loss { peer, session: Some(_), .. }) => Err(SendError::SessionEnded(peer)),
+            Some(Loss { peer, session: None, .. }) => Err(SendError::Discarded(peer)),
+        }
     }
 }
 
@@ -105,16 +118,20 @@ impl Shared {
         }
     }
 
-    /// Records that a cast names its node, so that it still goes there while that node refuses it.
-    pub(crate) fn on_cast_to_node(&self, session: &Session, destination: Destination) {
-        let mut sent_to = lock(&session.sent_to);
-        sent_to.casts_to_node.make_room();
-        sent_to.casts_to_node.entry(destination, || 1);
+    /// Handles the report of a peer that one of its recipients has discarded messages or casts.
+    pub(crate) fn on_discard_reported(&self, session: &Session, recipient: Recipient<'_>) {
+        let destinations = lock(&session.sent_to).routes.take(recipient, session.peer.name());
+        self.losses.on_discarded(&session.peer, destinations);
     }
 
-    /// Takes over the destinations of the casts that a peer may have refused during its shutdown.
-    pub(super) fn on_peer_left(&self, session: &Session) {
-        self.losses.add(&session.peer, None, lock(&session.sent_to).casts_to_node.take());
+    /// Reports the mailboxes with unread messages, because nothing can be reported after the connections have closed.
+    pub(crate) fn report_unread(&self) {
+        let unread = self.mailboxes.with_unread();
+        for session in self.sessions().iter().filter(|session| !unread.is_empty() && session.is_connected()) {
+            if lock(&session.inbox).received.messages > 0 {
+                session.messages().report_discarded(unread.iter().copied());
+            }
+        }
     }
 
     /// Takes over the destinations of a session whose messages may be lost.
@@ -146,5 +163,18 @@ mod tests {
         assert!(!is_reported(name(1)) && is_reported(Destination::others_on(peer.name())));
         assert!((KEPT_DESTINATIONS..=2 * KEPT_DESTINATIONS).all(|number| is_reported(name(number))));
         assert!(!losses.has_any());
+    }
+
+    #[test]
+    fn forgotten_routes_count_for_their_node() {
+        let node = NodeName::parse("a@h").unwrap();
+        let name = |number: u64| Destination::name("", &number.to_string());
+        let mut routes = crate::session::destinations::Routes::default();
+        let kept = 2 * KEPT_DESTINATIONS as u64;
+        (0..kept).for_each(|number| routes.add(Recipient::Mailbox(number), name(number)));
+        assert_eq!([0, 0].map(|mailbox| routes.take(Recipient::Mailbox(mailbox), &node)), [vec![name(0)], vec![]]);
+        routes.add(Recipient::Mailbox(kept), name(kept));
+        assert_eq!(routes.take(Recipient::Mailbox(1), &node), [Destination::others_on(&node)]);
+        assert_eq!(routes.take(Recipient::Mailbox(kept - 1), &node), [name(kept - 1)]);
     }
 }

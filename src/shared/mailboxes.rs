@@ -193,6 +193,14 @@ impl Mailboxes {
         }
     }
 
+    /// Returns the mailboxes with unread messages, including the closed ones that an actor still reads.
+    pub(crate) fn with_unread(&self) -> Vec<u64> {
+        let actors = self.actors.backlogs().into_iter().map(|(serial, actor, _)| (serial, actor.unread()));
+        let open = self.open.read().unwrap_or_else(PoisonError::into_inner);
+        let all = open.iter().map(|(serial, open)| (*serial, open.inbox.counts().0)).chain(actors);
+        all.filter(|(_, unread)| *unread > 0).map(|(serial, _)| serial).collect()
+    }
+
     pub(crate) fn inbox(&self, serial: u64) -> Option<Arc<dyn MailboxSink>> {
         self.open.read().unwrap_or_else(PoisonError::into_inner).get(&serial).map(|open| open.inbox.clone())
     }

@@ -5,10 +5,10 @@ use std::net::SocketAddr;
 use bytes::Bytes;
 
 use super::credit::{CreditDemand, CreditGrant, ReadReport};
-use super::layout::{FirstOf, Form, Variants, Wire, codes, layouts};
+use super::layout::{FirstOf, Form, UpTo, Variants, Wire, codes, layouts};
 use super::membership::ShortId;
 use super::primitives::{Fields, take_varint};
-use super::{CloseCode, Frame, MAX_BROADCAST_RECIPIENTS, WireError};
+use super::{CloseCode, Frame, MAX_BROADCAST_RECIPIENTS, MAX_TAG, WireError};
 
 layouts! {
     /// Frames of the control stream.
@@ -69,6 +69,10 @@ layouts! {
         0x53 = CastsPileUp,
         /// A gate tells its guest how badly it is cut off from its cluster, from 0 to 255.
         0x54 = GateImpaired { impairment: u32 },
+        /// Messages of the receiver to this mailbox will not be read, or are still unread at the shutdown of the sender.
+        0x55 = MessagesDiscarded { mailbox: u64 },
+        /// The sender has rejected casts of the receiver to this method.
+        0x56 = CastsDiscarded { method: String as UpTo<MAX_TAG> },
     }
 }
 

@@ -144,7 +144,7 @@ fn unknown_frame_is_rejected_unless_skippable() {
     }
     let skippable: Vec<_> = samples.iter().filter(|(hex, _)| from_hex(hex)[0] & SKIPPABLE != 0).collect();
     let kinds: BTreeSet<u8> = skippable.iter().map(|(hex, _)| from_hex(hex)[0]).collect();
-    assert!(kinds.into_iter().eq(0x4a..=0x54), "a peer may not skip others: {skippable:?}");
+    assert!(kinds.into_iter().eq(0x4a..=0x56), "a peer may not skip others: {skippable:?}");
 }
 
 /// Covers the maximum number of recipients per frame, one more, none, and fewer than announced.
@@ -573,6 +573,8 @@ fn golden() -> Vec<(&'static str, Any)> {
         ("0900", Any::Control(ControlFrame::GoAwayAck)),
         ("54013f", Any::Control(ControlFrame::GateImpaired { impairment: 63 })),
         ("5300", Any::Control(ControlFrame::CastsPileUp)),
+        ("550107", Any::Control(ControlFrame::MessagesDiscarded { mailbox: 7 })),
+        ("56020161", Any::Control(ControlFrame::CastsDiscarded { method: "a".into() })),
         ("4f00", Any::Control(ControlFrame::CallsDrained)),
         ("4a07040a0000021112", Any::Control(ControlFrame::ObservedAddress { address: full_hello().addresses[0] })),
         ("4b110102030405060708000000000000000901", Any::Control(request(RelayMode::CallBack))),

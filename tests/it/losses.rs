@@ -5,8 +5,9 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use distribute::error::{CallError, SendError};
+use distribute::error::{CallError, RegistryError, SendError};
 use distribute::groups::Pick;
+use distribute::monitor::DownReason;
 use distribute::sim::Conditions;
 use distribute::{Address, Group, Message, Method, Name, Node, ReplyTo, Retry};
 use kit::test_env::seeds;
@@ -47,8 +48,8 @@ struct Ledger {
 async fn start_desk(world: &World, host: u8, seed: &Node, ledger: &Arc<Mutex<Ledger>>) -> Node {
     let node = world.builder("desk", host).join(seed.name()).start().await.unwrap();
     let of_method = ledger.clone();
-    node.handle_inline(NOTE, move |Note(number)| _ = of_method.lock().unwrap().received.insert(number)).unwrap();
     within(secs(60), node.ready()).await.unwrap();
+    node.handle_inline(NOTE, move |Note(number)| _ = of_method.lock().unwrap().received.insert(number)).unwrap();
     let mut mailbox = node.mailbox::<Note>();
     within(secs(120), async {
         while node.registry().register(DESK, &mailbox).await.is_err() {
@@ -153,7 +154,7 @@ async fn count_holes(way: Way, seed: u64) -> usize {
         for number in 0..u64::MAX {
             match sender.send(way, number).await {
                 Ok(true) => accepted.push(number),
-                Err(SendError::SessionEnded(_)) => _ = signs.insert(number),
+                Err(SendError::SessionEnded(_) | SendError::Discarded(_)) => _ = signs.insert(number),
                 _ => {}
             }
             sleep(millis(200)).await;
@@ -173,7 +174,9 @@ async fn count_holes(way: Way, seed: u64) -> usize {
         let has_sign = signs.range(*hole..next).next().is_some() || way == Way::Broadcast && counted.contains(&next);
         assert!(has_sign, "{way:?}, seed {seed}: {hole} is lost, {next} has arrived, errors at {signs:?}");
     }
-    assert!(signs.len() <= 3, "{way:?}, seed {seed}: each fault is reported once, not at {signs:?}");
+    // A node that has restarted rejects casts until it serves the method.
+    let most = if way == Way::CastToMethod { 3 + holes.len() } else { 3 };
+    assert!(signs.len() <= most, "{way:?}, seed {seed}: each fault is reported once, not at {signs:?}");
     holes.len()
 }
 
@@ -280,6 +283,8 @@ async fn broadcasts_and_gathers_wait_until_their_node_is_ready() {
     let (groups, start) = (node.groups(), Instant::now());
     assert_eq!(groups.send_all(DESKS, &Note(1)).patience(Duration::ZERO).await, Err(SendError::NotReady));
     assert_eq!(groups.send_all(DESKS, &Note(2)).local().await.unwrap().accepted(), 0);
+    assert_eq!(node.registry().lookup(DESK), Err(RegistryError::NotReady));
+    assert_eq!(node.monitor(DESK).await.reason, DownReason::Disconnected);
     assert_eq!(start.elapsed(), Duration::ZERO);
     assert_eq!(groups.send_all(DESKS, &Note(3)).await, Err(SendError::NotReady));
     assert_eq!(groups.broadcast(DESKS, &Note(4)).await, Err(SendError::NotReady));
@@ -290,4 +295,78 @@ async fn broadcasts_and_gathers_wait_until_their_node_is_ready() {
     let node = world.builder("next", 3).join(seed.name()).start().await.unwrap();
     assert_eq!(node.groups().send_all(DESKS, &Note(6)).await.unwrap().accepted(), 1);
     assert_matches!(desk.recv().await, Some(Note(6)));
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum End {
+    AllRead,
+    Unread,
+    OnTheWay,
+    UnreadAtShutdown,
+    OnTheWayAtShutdown,
+}
+
+#[tokio::test(start_paused = true)]
+async fn name_reports_the_messages_that_its_former_owner_has_not_read() {
+    use End::*;
+    let remote = [AllRead, Unread, OnTheWay, UnreadAtShutdown, OnTheWayAtShutdown].map(|end| (end, false));
+    for (end, is_local) in remote.into_iter().chain([(AllRead, true), (Unread, true)]) {
+        let world = World::new(6);
+        world.network.set_conditions(Conditions::default().latency(millis(20)));
+        let node = world.node("sender", 1).await;
+        let other = world.builder("desk", 2).join(node.name()).start().await.unwrap();
+        let owner = if is_local { &node } else { &other };
+        let mut desk = owner.mailbox();
+        owner.registry().register(DESK, &desk).await.unwrap();
+        node.registry().wait_for(DESK).await.unwrap();
+        node.registry().send(DESK, Note(1)).await.unwrap();
+        desk.recv().await.unwrap();
+        if end != AllRead {
+            node.registry().send(DESK, Note(2)).await.unwrap();
+        }
+        if matches!(end, Unread | UnreadAtShutdown) {
+            sleep(secs(1)).await;
+        }
+        if end == UnreadAtShutdown {
+            owner.shutdown().await;
+        }
+        drop(desk);
+        if end == OnTheWayAtShutdown {
+            owner.shutdown().await;
+        }
+        sleep(secs(5)).await;
+
+        let successor = node.mailbox();
+        node.registry().register(DESK, &successor).await.unwrap();
+        let expected = if end == AllRead { Ok(()) } else { Err(SendError::Discarded(owner.id())) };
+        assert_eq!(node.registry().send(DESK, Note(3)).await, expected, "{end:?}, local: {is_local}");
+        node.registry().send(DESK, Note(4)).await.unwrap();
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn cast_reports_that_an_earlier_one_was_rejected() {
+    const SERVERS: Group<()> = Group::new("servers");
+    let world = World::new(7);
+    world.network.set_conditions(Conditions::default().latency(millis(20)));
+    let node = world.node("sender", 1).await;
+    let callee = world.builder("desk", 2).join(node.name()).start().await.unwrap();
+    let member = callee.mailbox();
+    callee.groups().join(SERVERS, &member).unwrap();
+    until("the group is known", || node.groups().count(SERVERS) == 1).await;
+    let cast = async |to: usize| match to {
+        0 => node.call(callee.name(), NOTE, Note(0)).cast().await,
+        1 => node.call(SERVERS, NOTE, Note(0)).cast().await,
+        _ => node.call(node.name(), NOTE, Note(0)).cast().await,
+    };
+    for (to, rejecting) in [&callee, &callee, &node].into_iter().enumerate() {
+        cast(to).await.unwrap();
+        sleep(secs(1)).await;
+        assert_eq!(cast(to).await, Err(SendError::Discarded(rejecting.id())), "{to}");
+    }
+    callee.handle_inline(NOTE, drop).unwrap();
+    for to in [0, 1, 0, 1] {
+        cast(to).await.unwrap();
+        sleep(secs(1)).await;
+    }
 }

@@ -187,6 +187,7 @@ impl<A: Actor> Run<A> {
                 if has_stopping_hook::<A>() && ended != Ended::Closed && end.is_last(&ended, restarts, child) {
                     // The name stays, so that a successor starts only after the hook has saved the state.
                     shared.refuse_messages(serial);
+                    mailbox.report_unread();
                     running.on_discarded(mailbox.discard(mailbox.queue().arrived()));
                 }
                 run_stopping(pin!(actor.stopping(context)), &running.progress).await;

@@ -228,6 +228,26 @@ impl<M: Message> Mailbox<M> {
         self.reader.calls.last.take()
     }
 
+    /// Lets the next send to a name or group fail, if messages that came by it have not been read.
+    #[inline(never)]
+    pub(crate) fn report_unread(&mut self) {
+        let mut queued = VecDeque::new();
+        self.queue.try_take(&mut queued);
+        self.taken.append(&mut queued);
+        self.reader.report_current_batch();
+        let mut has_local = false;
+        for entry in &self.taken {
+            match entry {
+                QueuedEntry::Remote(batch) => self.reader.report_unread(batch),
+                QueuedEntry::Local(_, delivery) => has_local |= delivery.call.is_none(),
+                QueuedEntry::Notification(_) => {}
+            }
+        }
+        if has_local {
+            self.reader.report_unread_locally();
+        }
+    }
+
     /// Drops the unread ones among the first `arrived` messages, and returns their number. Their calls fail.
     #[cold]
     pub(crate) fn discard(&mut self, arrived: u64) -> u64 {
@@ -412,10 +432,11 @@ impl<M: Message> futures_core::Stream for Mailbox<M> {
 
 impl<M: Message> Drop for Mailbox<M> {
     fn drop(&mut self) {
+        self.reader.report_current_batch();
         self.reader.close();
-        let queued = self.queue.abandon();
+        self.taken.append(&mut self.queue.abandon());
+        self.report_unread();
         reject_unread(&mut self.reader, std::mem::take(&mut self.taken));
-        reject_unread(&mut self.reader, queued);
     }
 }
 

@@ -127,11 +127,15 @@ impl Registry {
     ///
     /// # Errors
     /// Returns [`RegistryError::NotFound`] if the name has no owner, and [`RegistryError::TypeMismatch`] if its mailbox
-    /// has another message type.
+    /// has another message type. A node that is not [ready](crate::Node::ready) cannot know that there is no owner, and returns
+    /// [`RegistryError::NotReady`].
     #[doc(alias = "whereis")]
     #[doc(alias = "whereis_name")]
     pub fn lookup<M: Message>(&self, name: Name<M>) -> Result<Address<M>, RegistryError> {
-        self.find(name.name())
+        self.find(name.name()).map_err(|error| match error {
+            RegistryError::NotFound if self.shared.lacks_groups() => RegistryError::NotReady,
+            error => error,
+        })
     }
 
     pub(super) fn find<M: Message>(&self, name: &str) -> Result<Address<M>, RegistryError> {

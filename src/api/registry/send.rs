@@ -15,8 +15,8 @@ impl Registry {
     /// [`Address::send`](crate::Address::send).
     ///
     /// Each send looks up the name again, so the message goes to the current owner. Messages to different owners are
-    /// not ordered. After a possible loss of messages to the name, one send fails with [`SendError::SessionEnded`], even if the
-    /// name has another owner by then.
+    /// not ordered. After a possible loss of messages to the name, one send fails with [`SendError::SessionEnded`] or
+    /// [`SendError::Discarded`], even if the name has another owner by then.
     ///
     /// # Errors
     /// Returns a [`SendError`]. The message was not sent.

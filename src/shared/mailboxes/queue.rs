@@ -3,7 +3,7 @@
 use std::any::Any;
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Mutex, OnceLock, PoisonError};
 use std::task::{Context, Poll, Waker, ready};
 
 use tokio::task::coop::poll_proceed;
@@ -11,6 +11,7 @@ use tokio::task::coop::poll_proceed;
 use super::senders::{LocalDelivery, LocalSenders};
 use crate::config::Config;
 use crate::session::batch::MessageBatch;
+use crate::session::destinations::Routes;
 use crate::session::schemas::TypeInfo;
 use crate::util::sync::lock;
 
@@ -49,6 +50,8 @@ pub(crate) struct Queue<T> {
 #[derive(Debug)]
 pub(crate) struct QueueCore {
     pub(crate) senders: LocalSenders,
+    /// The names and groups by which senders of this node have found the mailbox.
+    pub(crate) local_routes: OnceLock<Box<Mutex<Routes>>>,
     owes_notice: AtomicBool,
     pub(crate) kind: fn() -> TypeInfo,
     /// Number of messages that were read. Only the reader writes it.
@@ -107,6 +110,7 @@ impl QueueCore {
     fn new(kind: fn() -> TypeInfo, config: &Config) -> Self {
         Self {
             senders: LocalSenders::new(config),
+            local_routes: OnceLock::new(),
             kind,
             owes_notice: AtomicBool::new(false),
             read: CachePadded::default(),

@@ -57,11 +57,13 @@ pub(crate) fn serve(
     let handler = find_for(shared, session, &call_schema.method, kind);
     let call = CallState::new(shared.members.raise(session.peer.clone()), false, deadline, trace);
     let account = Account::of(&call_schema.method);
+    let cast_schema = kind.is_none().then(|| call_schema.clone());
     let request = HandlerRequest { call: call.clone(), call_schema, body, items };
     let start = |to| admit(shared, handler, request, to, arrived, run);
     let Some(kind) = kind else {
-        methods.cast(shared, call, Some(session.clone()), start);
-        return Ok(());
+        let is_started = methods.cast(shared, call, Some(session.clone()), start);
+        let rejected = cast_schema.filter(|_| !is_started);
+        return rejected.map_or(Ok(()), |schema| session.messages().report_discarded_cast(&schema.method));
     };
     let items = CalleeItems::new(kind, limit, shared.config.rpc.stream_window as u64, session);
     let streams = (kind != CallKind::Unary).then(|| Box::new(items.streams(session, id, account)));
@@ -83,14 +85,14 @@ fn find_for(shared: &Shared, session: &Session, method: &str, kind: Option<CallK
 }
 
 impl Methods {
-    /// Starts the handler of a cast.
+    /// Starts the handler of a cast. Returns false if the cast is rejected.
     fn cast(
         &self,
         shared: &Shared,
         call: Arc<CallState>,
         from: Option<Arc<Session>>,
         start: impl FnOnce(ResponseTarget) -> Result<(), CallStatus>,
-    ) {
+    ) -> bool {
         let max_running = shared.config.rpc.max_handlers_per_peer.min(shared.config.max_handlers);
         if shared.groups.has_zone() && lock(&self.casts).needs_report(&call.caller, max_running, now()) {
             match &from {
@@ -101,10 +103,12 @@ impl Methods {
         let id = self.next.fetch_add(1, Ordering::Relaxed);
         // The call is added first, because its handler may end immediately.
         lock(&self.casts).start(id, call, now());
-        if start(ResponseTarget::Cast { id, from }).is_err() {
+        let is_started = start(ResponseTarget::Cast { id, from }).is_ok();
+        if !is_started {
             lock(&self.casts).running.remove(&id);
             shared.counters.cast_failed();
         }
+        is_started
     }
 
     /// Stops the handler of a call of this node, unless it has ended.
@@ -176,8 +180,8 @@ pub(crate) fn stream_local(
     }
 }
 
-/// Sends a cast to a method of this node.
-pub(crate) fn cast_local(shared: &Arc<Shared>, request: HandlerRequest) {
+/// Sends a cast to a method of this node. Returns false if the cast is rejected.
+pub(crate) fn cast_local(shared: &Arc<Shared>, request: HandlerRequest) -> bool {
     let methods = &shared.methods;
-    methods.cast(shared, request.call.clone(), None, |to| methods.start_local(shared, None, request, to));
+    methods.cast(shared, request.call.clone(), None, |to| methods.start_local(shared, None, request, to))
 }

@@ -9,9 +9,10 @@ use tokio::time::Instant;
 use super::sessions::UsedSessions;
 use crate::error::SendError;
 use crate::id::{MailboxId, NodeId};
-use crate::session::destinations::Destination;
+use crate::session::destinations::{Destination, Recipient};
 use crate::session::schemas::TypeInfo;
 use crate::shared::Shared;
+use crate::util::sync::lock;
 
 pub(crate) struct RawAddress {
     pub(super) id: MailboxId,
@@ -85,7 +86,12 @@ impl RawAddress {
     pub(crate) fn check_local_losses(&self, shared: &Shared) -> Result<(), SendError> {
         let Some(found_by) = self.found_by() else { return Ok(()) };
         self.found_by.store(0, Ordering::Relaxed);
-        shared.losses.check(&[Some(found_by)])
+        shared.losses.check(&[Some(found_by)])?;
+        if let Some(queue) = shared.mailboxes.inbox(self.id.serial()) {
+            lock(queue.core().local_routes.get_or_init(Box::default))
+                .add(Recipient::Mailbox(self.id.serial()), found_by);
+        }
+        Ok(())
     }
 }
 

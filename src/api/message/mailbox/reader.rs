@@ -12,6 +12,7 @@ use crate::error::CodecError;
 use crate::id::{MailboxId, NodeId};
 use crate::session::Session;
 use crate::session::batch::{MessageBatch, cost};
+use crate::session::destinations::Recipient;
 use crate::session::mailbox_calls::ReceivedCall;
 use crate::session::schemas::TypeInfo;
 use crate::shared::mailboxes::senders::Place;
@@ -91,6 +92,26 @@ impl Reader {
         }
         if let Some(batch) = self.batch.take() {
             self.discard(batch);
+        }
+    }
+
+    /// Tells the sender of a batch that the rest will not be read. Calls and broadcasts have reports of their own.
+    pub(super) fn report_unread(&self, batch: &MessageBatch) {
+        if !batch.is_read() && !batch.is_broadcast && batch.call.is_none() {
+            batch.from.messages().report_discarded([self.serial]);
+        }
+    }
+
+    pub(super) fn report_current_batch(&self) {
+        self.batch.iter().for_each(|batch| self.report_unread(batch));
+    }
+
+    /// Tells the senders of this node that a message will not be read.
+    pub(super) fn report_unread_locally(&self) {
+        if let Some(routes) = self.queue.core().local_routes.get() {
+            let node = self.shared.id();
+            let destinations = lock(routes).take(Recipient::Mailbox(self.serial), node.name());
+            self.shared.losses.on_discarded(&node, destinations);
         }
     }
 

@@ -14,6 +14,7 @@ use crate::codec::Encoded;
 use crate::error::{ConnectError, SendError};
 use crate::session::Session;
 use crate::session::blocked::{SendOutcome, SendRejection};
+use crate::session::destinations::Recipient;
 use crate::session::outbox::Body;
 use crate::shared::Shared;
 use crate::shared::dials::{DialledMessage, Offered};
@@ -164,6 +165,7 @@ impl RawAddress {
     fn dialled(&self, offer: Offer<'_>, done: oneshot::Sender<Offered>) -> DialledMessage {
         DialledMessage {
             mailbox: self.id.serial(),
+            found_by: self.found_by().filter(|_| offer.call.is_none()),
             schema: &(self.kind)().in_format(offer.format).schema,
             trace: TraceContext::current(),
             body: offer.body.into_owned(),
@@ -220,6 +222,8 @@ impl RawAddress {
         if session.peer != *self.node() {
             return Err(SendError::other_generation(self.node(), &session.peer));
         }
+        let found_by = self.found_by().filter(|_| offer.call.is_none());
+        session.messages().add_route(Recipient::Mailbox(self.id.serial()), found_by);
         self.remember(session, offer.call, |sent_in| sent_in.offer(self.id.serial(), self.kind, offer))
     }
 

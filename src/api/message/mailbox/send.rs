@@ -55,8 +55,8 @@ impl RawAddress {
                 Ok(mut unsent) => self.send(&mut *unsent).await,
                 Err(error) => Err(error),
             };
-            // The end of a session is reported only once, so it must not be lost with a dropped future.
-            if !matches!(sent, Ok(()) | Err(SendError::SessionEnded(_))) {
+            // A loss is reported only once, so its error must not end with a dropped future.
+            if sent.as_ref().is_err_and(|error| !error.reports_loss()) {
                 consume_budget().await;
             }
             sent

@@ -179,8 +179,8 @@ impl<Q: Send + 'static, R: Send + 'static> Call<Q, R> {
     /// [call stream](crate::config::QuicConfig::call_streams).
     ///
     /// The request is delivered at most once, and may be lost if the session ends. The next cast of this method to the same
-    /// destination then fails with [`SendError::SessionEnded`]. The caller is not notified of other failures. An unknown
-    /// method, an overloaded node and a panic of the handler are only counted by the callee, in
+    /// destination then fails with [`SendError::SessionEnded`]. It fails with [`SendError::Discarded`] once the callee has
+    /// reported that it rejects such requests. A handler that panics or times out is only counted by the callee, in
     /// [`CallStats::failed_casts`](crate::stats::CallStats::failed_casts). The handler continues when the session with the
     /// caller ends, and its response is dropped.
     ///

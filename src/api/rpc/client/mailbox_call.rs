@@ -219,7 +219,7 @@ impl<M: Message, R: Send + 'static> MailboxCall<M, R> {
         let sent = sending.await;
         // The task yields last, because the first poll fixes the order of the message. A loss is reported only once, so its
         // error must not be dropped with the future.
-        if !matches!(sent, Ok(()) | Err(SendError::SessionEnded(_))) {
+        if sent.as_ref().is_err_and(|error| !error.reports_loss()) {
             consume_budget().await;
         }
         sent
@@ -274,7 +274,7 @@ impl<M: Message, R: Send + 'static> IntoFuture for MailboxCall<M, R> {
     fn into_future(self) -> Self::IntoFuture {
         Box::pin(async {
             let result = self.run().await;
-            if !matches!(result, Ok(_) | Err(CallError::NotSent(SendError::SessionEnded(_)))) {
+            if result.as_ref().is_err_and(|error| !matches!(error, CallError::NotSent(it) if it.reports_loss())) {
                 consume_budget().await;
             }
             result

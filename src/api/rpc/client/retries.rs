@@ -60,7 +60,7 @@ impl RetryReason {
 /// Returns the error that describes a call with two failed attempts: one with a possible effect, or else one that
 /// reports a loss, or else one that a later attempt can avoid, or else the later one.
 pub(super) fn combine(earlier: Option<CallError>, later: CallError) -> CallError {
-    let is_loss = |error: &CallError| matches!(error, CallError::NotSent(SendError::SessionEnded(_)));
+    let is_loss = |error: &CallError| matches!(error, CallError::NotSent(error) if error.reports_loss());
     let rank = |error: &CallError| (error.effect() != Effect::NotDone, is_loss(error), !error.is_permanent());
     earlier.filter(|earlier| rank(earlier) > rank(&later)).unwrap_or(later)
 }
