@@ -4,7 +4,7 @@ use std::any::Any;
 use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, LazyLock, Mutex};
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Instant, SystemTime};
 
 use distribute::{Message, Node};
 use tokio::sync::watch;
@@ -185,7 +185,7 @@ impl EntityContext {
     /// the message. While the queue is full or unreachable, the message waits in the store of the entity, in its
     /// *outbox*. The messages of one entity to one key keep their order.
     /// [`Entities::refused`](crate::Entities::refused) lists the messages that cannot be forwarded for a lasting
-    /// reason.
+    /// reason. To send later, call this from a [timer](macro@crate::entity#timers).
     ///
     /// If the message cannot be accepted, **the call fails with `Aborted` and its change is discarded**. That happens if:
     /// - the key has more than 255 bytes, or the message cannot be encoded or has more than 1 MiB
@@ -193,15 +193,7 @@ impl EntityContext {
     /// - this kind has 64 MiB of messages for the queue on this host
     /// - the store lacks [records](crate::store::Store::save_with_records)
     pub fn send<T: Message>(&self, queue: Queue<T>, key: impl fmt::Display, message: &T) {
-        self.send_after(Duration::ZERO, queue, key, message);
-    }
-
-    /// Like [`send`](Self::send), with a [delay](crate::queue::Sending::delay). The delay starts with the save of the message.
-    ///
-    /// **You cannot reliably withdraw this message.** [`Consumer::cancel`](crate::queue::Consumer::cancel) does not find it
-    /// while it is in the outbox. For a reminder that may become obsolete, use a timer that calls `send`, and clear its time.
-    pub fn send_after<T: Message>(&self, delay: Duration, queue: Queue<T>, key: impl fmt::Display, message: &T) {
-        let outgoing = Outgoing::encode(&queue, &key, message, delay, self.node.as_ref());
+        let outgoing = Outgoing::encode(&queue, &key, message, self.node.as_ref());
         lock(&self.outgoing).append(outgoing);
     }
 
@@ -237,6 +229,4 @@ pub(crate) struct Running {
 
 tokio::task_local! {
     pub(crate) static RUNNING: Running;
-    /// Is set in the handler of a queue's message.
-    pub(crate) static IN_JOB: ();
 }

@@ -30,8 +30,9 @@ pub trait Entity: Message + Default {
     #[doc(hidden)]
     fn __activate(state: &mut Self, context: &EntityContext) -> impl Future<Output = Result<(), String>> + Send;
 
+    /// The name and the expression of each timer.
     #[doc(hidden)]
-    const __HAS_TIMERS: bool = false;
+    const __TIMERS: &'static [&'static str] = &[];
 
     #[doc(hidden)]
     fn __times(_: &Self) -> Times {

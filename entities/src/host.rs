@@ -5,6 +5,7 @@
 //! | handler of a call | this one | queues the call and waits; runs a plain read of an idle entity itself |
 //! | runner, for each busy entity | `runner` | loads the state, runs the methods, saves, and responds |
 //! | timers | `timers` | reads the index of timers, and queues a job for each key that is due |
+//! | indexing | `timers::indexing` | adds the keys that a build with other timers has saved to that index |
 //! | outbox | `queue::outbox` | forwards the saved messages of entities to their queues |
 
 mod activations;

@@ -120,8 +120,8 @@ pub(crate) enum Input {
     Idle { shard: u16, epoch: u64 },
     /// A caller or a fenced write suggests that the rows have changed.
     Hint,
-    /// The store has returned to an earlier content. New epochs let the entities load their states again.
-    Restored,
+    /// The store has an earlier content. The host ends its lease, and changes nothing until it has read all rows.
+    StoreWentBack,
     /// Gives an open shard a new epoch, so that its tombstones can be removed.
     EndEpoch { shard: u16 },
     /// Gives all shards away, and deletes the row of this host.
@@ -384,9 +384,9 @@ impl Ownership {
                 }
             }
             Input::Hint => self.is_hinted = true,
-            Input::Restored => {
+            Input::StoreWentBack => {
+                self.start_again(false, now);
                 self.outdated = Outdated::All;
-                self.close(usize::MAX);
             }
             Input::EndEpoch { shard } => {
                 if let Some((epoch, tenure @ Tenure::Open)) = self.held.get_mut(&shard) {
@@ -462,7 +462,7 @@ impl Ownership {
             .or_else(|| (self.is_hinted && now >= self.hint_at).then_some(Request::Read { with_shards: false }))
     }
 
-    pub(crate) fn own_row(&self) -> Option<&ListedHost> {
+    fn own_row(&self) -> Option<&ListedHost> {
         self.hosts.get(&self.id).map(|own| &own.listed)
     }
 
@@ -580,7 +580,7 @@ impl Ownership {
             (_, Response::Swapped(_)) => {}
             (request, Response::Failed) => {
                 if let Request::Read { with_shards } = request {
-                    self.outdated = if with_shards { Outdated::All } else { Outdated::Hosts };
+                    self.outdated = self.outdated.max(if with_shards { Outdated::All } else { Outdated::Hosts });
                 }
                 self.retry_at = now + self.params.retry_delay;
             }

@@ -12,6 +12,7 @@ pub(crate) mod batcher;
 mod closing;
 mod departure;
 mod driver;
+mod history;
 pub(crate) mod inspection;
 mod later_kinds;
 mod other_stores;
@@ -36,6 +37,7 @@ use self::batcher::Batcher;
 pub(crate) use self::closing::Closing;
 use self::closing::WaitingMethods;
 pub(crate) use self::departure::Phases;
+use self::history::History;
 pub(crate) use self::owned::Epochs;
 use self::owned::OwnedShards;
 pub(crate) use self::owned_key::{OwnedKey, SaveFailure};
@@ -80,6 +82,7 @@ pub(crate) struct Shards {
     methods_until: Mutex<Option<tokio::time::Instant>>,
     has_stopped: watch::Sender<bool>,
     report: Mutex<Report>,
+    history: Mutex<History>,
     store_warnings: WarningLimit,
 }
 
@@ -138,6 +141,7 @@ impl Shards {
             methods_until: Mutex::default(),
             has_stopped: watch::Sender::new(false),
             report: Mutex::new(Report { table: Arc::default(), is_stranger: false, stats, store_error: None }),
+            history: Mutex::default(),
             store_warnings: WarningLimit::default(),
         }
     }

@@ -15,9 +15,13 @@
 //! A backup of the database contains the entities, the queues and the outboxes. For SQLite, use `SqliteStore::backup`.
 //! To move to another kind of store, use [`export`] and [`import`].
 //!
-//! Stop all hosts before you restore a backup. If one keeps running nevertheless, its saves replace only the state that
-//! it has loaded, provided that the store implements [`Store::save_checked`]. After a restore, the messages of queues
-//! that were unfinished at the time of the backup run again.
+//! Stop all hosts before you restore a backup. After a restore, the messages of queues that were unfinished at the time of the
+//! backup run again.
+//!
+//! A running host notices within a fifth of its lease that its store has *gone back*: that it is older than before, or empty. The
+//! host then stops all work, and reports that in its health and in the errors of calls. A new host of its cluster refuses that
+//! store too. All continue when the right store returns. Until a host has noticed it, its saves replace only the state that it has
+//! loaded, provided that the store implements [`Store::save_checked`].
 //!
 //! # Tables
 //! The stores for SQLite and PostgreSQL create their tables when they first need them. All later versions of this crate
@@ -30,6 +34,7 @@
 //! | `distribute_entities_format` | the version of the format | the first use of the store |
 //! | `distribute_entities_timers` | the times of the timers | the first host of a kind with timers |
 //! | `distribute_entities_records` | the messages of queues and outboxes | the first use of a queue |
+//! | `distribute_entities_commits`, `distribute_entities_commit_floor` | numbers which show that a file lacks its log | the first write to SQLite |
 //!
 //! A deleted key keeps a row whose `state` is `NULL`, so that the store can reject late writes to it. One of the hosts
 //! removes such rows in the background, after their [shard](crate::Hosting#ownership) has moved. A shard with many

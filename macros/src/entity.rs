@@ -216,8 +216,13 @@ fn timer_items(entity: &Ident, timers: &[(Timer, Method<'_>)], krate: &Path) -> 
         let convert = quote_spanned!(method.output.span()=> #krate::__private::HookResult::into_result);
         quote!(#(#cfgs)* #text => #convert(#invocation),)
     });
+    let definitions = timers.iter().map(|(Timer { at, .. }, method)| {
+        let cfgs = &method.cfgs;
+        let text = format!("{} {}", method.name.unraw(), quote!(#at));
+        quote!(#(#cfgs)* #text)
+    });
     quote! {
-        const __HAS_TIMERS: bool = true;
+        const __TIMERS: &'static [&'static str] = &[#(#definitions),*];
 
         fn __times(#state: &Self) -> #krate::__private::Times {
             let mut #times = ::std::vec::Vec::new();

@@ -11,7 +11,7 @@ use crate::signature;
 const USAGE: &str = "write `#[timer(at = self.field)]`, with an expression of the type `Option<SystemTime>`";
 
 pub(crate) struct Timer {
-    at: Expr,
+    pub(crate) at: Expr,
     /// The `self` of the method. Within `macro_rules!`, the expression sees no other one.
     receiver: TokenStream,
     /// Name of the generated method that returns the time.

@@ -149,6 +149,7 @@ build() {
     extract "$work/processes"
     cp -pR tests/compat "$work/processes"
     edit "$work/processes/compat/node/replicated.rs" 's/::salvage/::backup/'
+    edit "$work/processes/compat/node/delays.rs" '/^fn send_later/,/^}/s/panic!.*/context.send_after(delay, LATER, line, line);/'
     # The handlers of its streams return nothing.
     local file
     for file in $(grep -l StreamResult "$work/processes/compat/node/"*.rs); do

@@ -315,6 +315,7 @@ async fn name_reports_the_messages_that_its_former_owner_has_not_read() {
         world.network.set_conditions(Conditions::default().latency(millis(20)));
         let node = world.node("sender", 1).await;
         let other = world.builder("desk", 2).join(node.name()).start().await.unwrap();
+        other.ready().await.unwrap();
         let owner = if is_local { &node } else { &other };
         let mut desk = owner.mailbox();
         owner.registry().register(DESK, &desk).await.unwrap();

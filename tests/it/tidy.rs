@@ -98,6 +98,7 @@ const HIDDEN_STATE: &[&str] = &[
     // The running code of the user.
     "src/shared/current.rs",
     "entities/src/context.rs",
+    "entities/src/queue/sending.rs",
     // Context that the traits of serde cannot pass.
     "src/shared/decoding.rs",
     "src/api/message/reply_guard.rs",

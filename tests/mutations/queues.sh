@@ -5,7 +5,7 @@ evidence='oracle: '
 seeds=20
 
 filters='queues::random:: --skip on_a_replicated_store'
-disable "a repeated id is ignored" queue/section.rs '!self.ids.contains(item.id)' true
+disable "a repeated id is ignored" queue/section/appends.rs '!self.has_stored_id(item.id)' true
 disable "a key has one running message" queue/section/window/reads.rs 'self.log_place(position, Place::Behind)' \
     'self.place(position, now)'
 disable "a confirmation follows its save" queue/server/commands.rs appended.needs_save false

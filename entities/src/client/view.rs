@@ -23,7 +23,7 @@ impl<R> View<R> {
         Self {
             method: || O::method().name(),
             encode_arguments: |arguments| bare_envelope(arguments.downcast_ref::<O>().expect("they belong to it")),
-            has_timers: O::Entity::__HAS_TIMERS,
+            has_timers: !O::Entity::__TIMERS.is_empty(),
             is_equal,
         }
     }

@@ -30,7 +30,7 @@ pub(super) type Reply = oneshot::Sender<Result<Value, Rejection>>;
 pub(super) enum Access {
     Read,
     Write,
-    /// Always writes the index of timers. An entity has one such job at a time, which needs no room in the queue.
+    /// Always writes the index of timers. An entity has at most two such jobs, which need no room in the queue.
     Timer,
     /// A later read of a watch. Its activation saves nothing.
     Refresh,

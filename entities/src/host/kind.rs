@@ -29,6 +29,7 @@ pub(super) struct Kind {
     pub(super) find_loss: fn(&Envelope, &State) -> Option<Loss>,
     pub(super) activate: for<'a> fn(&'a mut State, &'a EntityContext) -> Hook<'a>,
     pub(super) has_timers: bool,
+    pub(super) timers: &'static [&'static str],
     pub(super) times: fn(&State) -> Times,
     pub(super) run_timer: for<'a> fn(&'a mut State, &'a str, &'a EntityContext) -> Hook<'a>,
 }
@@ -46,7 +47,8 @@ impl Kind {
             decode: |envelope, node| Ok(Box::new(as_stored(|| envelope.decode_on::<E>(node))?)),
             find_loss: |envelope, state| as_stored(|| find_loss(envelope, of::<E>(state))),
             activate: |state, context| Box::pin(E::__activate(of_mut(state), context)),
-            has_timers: E::__HAS_TIMERS,
+            has_timers: !E::__TIMERS.is_empty(),
+            timers: E::__TIMERS,
             times: |state| E::__times(of(state)),
             run_timer: |state, name, context| Box::pin(E::__run_timer(of_mut(state), name, context)),
         }

@@ -47,6 +47,7 @@ impl ShardUser for Host {
         tasks.spawn(self.outbox.clone().scan_gained_shards());
         if self.kind.has_timers {
             tasks.spawn(timers::run(self.clone()));
+            tasks.spawn(timers::indexing::run(self.clone()));
         }
         tasks.spawn(passivate(self.clone()));
         tasks.spawn(self.end_streams_without_lease());

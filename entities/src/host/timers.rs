@@ -2,6 +2,7 @@
 //! the entity, and the state decides whether a timer runs.
 
 mod backoffs;
+pub(super) mod indexing;
 mod schedule;
 
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -249,6 +250,11 @@ async fn run_and_save(host: &Arc<Host>, key: &Key) -> Result<(), Rejection> {
     host.timers.failures.fetch_add(1, Ordering::Relaxed);
     let now = host.now();
     lock(&host.timers.backoffs).on_failure(key, name, due, now);
+    write_index(host, key).await
+}
+
+/// Activates an entity, and saves its times.
+async fn write_index(host: &Arc<Host>, key: &Key) -> Result<(), Rejection> {
     let only_save: Run = Box::new(|_, _| Box::pin(async { Box::new(()) as Value }));
     host.submit(key.clone(), Access::Timer, only_save).await.map(drop)
 }

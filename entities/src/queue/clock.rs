@@ -1,6 +1,6 @@
 //! The system's clock, which may be wrong or be set at any time.
 //!
-//! Sections and outboxes have clocks of their own that never jump. They need the system's clock only to measure the time
+//! Sections have clocks of their own that never jump. They need the system's clock only to measure the time
 //! between two processes.
 
 use std::time::SystemTime;

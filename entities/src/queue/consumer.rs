@@ -188,14 +188,16 @@ impl<T: Message> Consumer<T> {
     /// Dead letters stay, and other consumers keep their messages. A consumer that does not exist yet has nothing to
     /// cancel, so [`create`](Self::create) it first.
     ///
-    /// **It finds only the messages that the queue has.** A message that is still in an outbox runs, and so does one that a
-    /// running job is just sending. Use the timer of an entity for reminders and recurring work that you need to withdraw.
+    /// A running handler is dropped when its worker is notified, and later messages of the key wait for that. Whatever that
+    /// handler still [sends](super::Queues::send) to the same queue and key is discarded too, so a job that sends its own next
+    /// run ends. Messages that are still in an outbox arrive later, and run. For a reminder of an entity, use its timer.
     ///
-    /// A running handler is dropped when its worker is notified, and later messages of the key wait for that. The queue
-    /// still remembers the [id](super::Sending::id) of a discarded message, so use a new id if you send it again.
+    /// The queue still remembers the [id](super::Sending::id) of a discarded message, so use a new id if you send it again.
     ///
-    /// The host reads the backlog and the delayed messages of the key's [section](crate::queue#sections), so the time
-    /// grows with them. If cancelled messages have left thousands of gaps in the backlog of a section, further ones
+    /// The time depends only on the messages of the key, because the host has an index of the waiting messages in memory. It
+    /// reads them once for the first call in a [section](crate::queue#sections) that has moved, or that has more than 16,384.
+    ///
+    /// If cancelled messages have left thousands of gaps in the backlog of a section, further ones
     /// still count in the backlog until the workers have passed them. They do not run. A section allows that for up to
     /// 256 keys. For a further key, the call cancels only the first messages and fails, so repeat it when the backlog
     /// is shorter.
@@ -210,7 +212,7 @@ impl<T: Message> Consumer<T> {
         self.untyped.cancel(Key::format(&key))
     }
 
-    /// Like [`cancel`](Self::cancel), for all keys. It reads only the delayed messages. A message that is sent meanwhile may stay.
+    /// Like [`cancel`](Self::cancel), for all keys. A message that is sent meanwhile may stay.
     ///
     /// # Errors
     /// The errors of `cancel`.

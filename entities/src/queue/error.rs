@@ -66,6 +66,12 @@ pub enum QueueError {
     /// A host of the queue, or the gate of this guest, has a version that lacks the operation.
     #[error("a host or gate of the queue is too old for this operation; update it")]
     Unsupported,
+    /// An earlier message has this [id](super::Sending::id), and another value.
+    #[error("an earlier message has this id, and another value; use a new id")]
+    IdTaken,
+    /// The message with this [id](super::Sending::id) was cancelled or purged.
+    #[error("the message with this id was cancelled; use a new id")]
+    IdCancelled,
 }
 
 fn describe_full(slowest: Option<&str>) -> String {

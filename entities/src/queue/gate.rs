@@ -113,7 +113,7 @@ fn malformed(guest: &GuestCall) -> String {
 impl Handler {
     async fn handle(self: Arc<Self>, submission: Submission) -> Result<(), Refusal> {
         let Submission { section, items, hold, released, options } = submission;
-        let Options { delays, receipt } = options.unwrap_or_default();
+        let Options { delays, receipt, request, origin: _ } = options.unwrap_or_default();
         let guest = self.rule.caller();
         let section = SectionKey::parse(section.strip_suffix(WITH_OPTIONS).unwrap_or(&section)).filter(|section| {
             section.queue() == self.queue && (delays.len()..=GUEST_PAGE_LEN).contains(&items.0.len())
@@ -127,7 +127,7 @@ impl Handler {
             pace(&guest, 0, items.size() - paid).await?;
         }
         let [hold, released] = [hold, released].map(|hold| Some(HoldId(hold?.0.in_family_of(&guest.name))));
-        let options = Options { delays, receipt: receipt.map(|id| id.of_guest(&guest.name)) };
+        let options = Options { delays, receipt: receipt.map(|id| id.of_guest(&guest.name)), request, origin: None };
         let command = match (hold, released) {
             (None, Some(released)) if items.0.is_empty() => Command::Release(released),
             (None, _) => Command::append(items, Source::Sender, options),
@@ -166,6 +166,8 @@ impl Handler {
         let timeout = self.requests.default_timeout().min(left * 3 / 4);
         match self.requests.ask(section, command, timeout).await {
             Ok(Reply::Duplicate) => Err(Refusal::Duplicate),
+            Ok(Reply::IdTaken) => Err(Refusal::IdTaken),
+            Ok(Reply::IdCancelled) => Err(Refusal::IdCancelled),
             Ok(_) => Ok(()),
             Err(QueueError::Unsupported) => Err(Refusal::Unsupported),
             Err(error @ QueueError::TooManyDelayed(_)) => {

@@ -52,6 +52,8 @@ pub(super) enum Refusal {
     Duplicate,
     TooManyDelayed,
     Unsupported,
+    IdTaken,
+    IdCancelled,
 }
 
 impl Submission {
@@ -83,6 +85,8 @@ impl Refusal {
             Self::Duplicate => unreachable!("it is a success"),
             Self::TooManyDelayed => QueueError::TooManyDelayed(queue.to_owned()),
             Self::Unsupported => QueueError::Unsupported,
+            Self::IdTaken => QueueError::IdTaken,
+            Self::IdCancelled => QueueError::IdCancelled,
             Self::Full => QueueError::Full { queue: queue.to_owned(), slowest: None },
             Self::Unconfirmed => {
                 CallError::Aborted { method, reason: "the queue has not responded to the gate".to_owned() }.into()

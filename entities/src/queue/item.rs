@@ -35,6 +35,9 @@ pub(super) const PAGE_LEN: usize = 1000;
 /// Maximum number of messages in one request of a guest, whose rate is limited.
 pub(super) const GUEST_PAGE_LEN: usize = 100;
 
+/// A part of each random id. It spares a section the work for ids that a sender may choose again.
+const RANDOM_MARK: [u8; 4] = [0x9d, 0x2c, 0x56, 0x80];
+
 /// Identifies a message among all queues. It is the same in each repetition, and is printed as 32 hexadecimal digits.
 ///
 /// It also stays the same after the retry of a dead letter, and after the restore of a backup. To ignore repetitions,
@@ -50,7 +53,13 @@ impl MessageId {
     pub(super) fn random() -> Self {
         let mut bytes = [0; 16];
         getrandom::fill(&mut bytes).expect("the operating system has random numbers");
+        bytes[8..12].copy_from_slice(&RANDOM_MARK);
         Self::from_bytes(bytes)
+    }
+
+    /// It is also true for the ids of guests and of senders of 0.1.
+    pub(super) fn may_be_chosen(self) -> bool {
+        self.1.to_be_bytes()[..4] != RANDOM_MARK
     }
 
     /// Derives the id from the sender's own id. Stored ids depend on this function.
@@ -159,6 +168,11 @@ impl Item {
     /// Returns the size that counts towards the limits, in bytes. Stored sums depend on this function.
     pub(super) fn size(&self) -> usize {
         self.key.len() + self.header.len() + self.body.len() + ITEM_OVERHEAD
+    }
+
+    /// Identifies the value. Stored fingerprints depend on this function.
+    pub(super) fn digest(&self) -> u64 {
+        (u128::from_be_bytes(digest(&self.body)) >> 64) as u64
     }
 
     pub(super) fn envelope(&self) -> Result<Envelope, CodecError> {

@@ -143,8 +143,7 @@ impl LocalOutbox {
             try_records(&*store, KIND).await?;
             let epoch = start_epoch(&*store).await?;
             let epochs = Epochs::from([(SHARD, epoch)]);
-            let outbox = Outbox::new(node, store.clone(), KIND, watch::channel(epochs.clone()).1);
-            outbox.resume(&epochs).await?;
+            let outbox = Outbox::new(node, store.clone(), KIND, watch::channel(epochs).1);
             outbox.add_stored(vec![SHARD]).await?;
 
             let (ended, end) = watch::channel(None);
@@ -245,7 +244,7 @@ impl LocalOutbox {
         let Self(opened) = self;
         opened.outbox.check(&outgoing, opened.store.max_write_size())?;
         let sequence = opened.sequence.fetch_add(1, Ordering::Relaxed);
-        let records = opened.outbox.stamp(outgoing, SHARD, opened.epoch, sequence).await;
+        let records = outgoing.into_records(SHARD, opened.epoch, sequence);
         let writes = [RecordWrite::without_state(SHARD, opened.epoch, records)];
         let running = opened.saves.subscribe();
         opened.flush_if_reopened();

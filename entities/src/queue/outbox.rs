@@ -1,33 +1,24 @@
 //! State machine of an outbox: the messages that are stored beside their sender, until their queues have them.
 //!
-//! Each message is a record in the shard of its sender. It is *due* at the time of its send plus its delay. The outbox
-//! promises, also across failures, restarts and moves of a shard:
+//! Each message is a record in the shard of its sender. The outbox promises, also across failures, restarts and moves of a shard:
 //!
 //! 1. **No loss.** A record is removed only after its section has stored the message. The section ignores repetitions.
-//! 2. **Order.** A message reaches its section before each later one of its sender and key that is not due earlier.
-//! 3. **Delay.** A message is forwarded at once, with the rest of its delay, so it never runs early. It is late by the time of
-//!    the requests. The messages of a sender and key with equal delays still run in order, unless the earlier one was late and
-//!    this outbox lacks its confirmation. `last_due` has the limits within which it keeps that.
-//! 4. **Clocks.** Only the time between two owners of a shard depends on the system's clock. A step of that clock counts as a
-//!    correction: once the owner has saved it, it changes no delay for a next owner whose clock agrees.
+//! 2. **Order.** The messages of a sender and key reach their section in order, except that a plain one may pass delayed ones.
+//!
+//! A delay starts in the section, so the outbox only passes its length on.
 //!
 //! | file | work |
 //! |---|---|
 //! | `forwarder` | the states in which the records for one section are read, sent and removed |
 //! | `reader`, `page` | select the next batch from scans of the store |
 //! | `refusals` | holds back the key of a refused message, and schedules its retries |
-//! | `delays`, `hold`, `pace` | the delays, the protection from duplicates, and the size and timeout of a request |
-//! | `last_due` | the times that keep equal delays in order |
-//! | `clocks` | the time of each shard, which its next owner continues |
+//! | `hold`, `pace` | the protection from duplicates, and the size and timeout of a request |
 //! | `records`, `sizes` | decode and count the records |
 //! | `driver` | all I/O: the tasks that perform the outputs |
 
-mod clocks;
-mod delays;
 mod driver;
 mod forwarder;
 mod hold;
-mod last_due;
 mod pace;
 mod page;
 mod reader;
@@ -37,14 +28,12 @@ mod sizes;
 #[cfg(test)]
 mod tests;
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
 
-use self::clocks::{Clocks, Now};
 pub(crate) use self::driver::Outbox;
 pub(super) use self::driver::within;
 use self::forwarder::{Forwarder, Input, Output};
-use self::last_due::LastDue;
 pub use self::refusals::RefusedMessage;
 use super::item::MessageId;
 use super::name::SectionKey;
@@ -52,7 +41,7 @@ use super::outgoing::Outgoing;
 use super::{OutboxStats, QueueError};
 use crate::error::explain;
 use crate::shards::Epochs;
-use crate::store::{Record, RecordWrite};
+use crate::store::Record;
 
 /// Size of the records for one queue from which no more are accepted, in bytes.
 const MAX_SIZE: u64 = 64 << 20;
@@ -71,7 +60,7 @@ struct Params {
 /// The surroundings of an outbox at the moment of an input.
 #[derive(Clone, Copy)]
 struct Situation<'a> {
-    now: Now,
+    now: Instant,
     /// The shards that the host owns.
     epochs: &'a Epochs,
     /// Limit for a request to a section or to the store, in bytes.
@@ -81,24 +70,20 @@ struct Situation<'a> {
 /// All that a forwarder may read.
 struct Context<'a> {
     section: &'a SectionKey,
-    clocks: &'a Clocks,
     situation: Situation<'a>,
 }
 
 struct Machine {
     params: Params,
-    clocks: Clocks,
     /// One for each section that has records.
     forwarders: BTreeMap<SectionKey, Forwarder>,
-    /// The part of each ended forwarder that its successor needs.
-    ended: BTreeMap<SectionKey, LastDue>,
     /// Number of all forwarders so far.
     created: u64,
 }
 
 impl Machine {
     fn new(params: Params) -> Self {
-        Self { params, clocks: Clocks::default(), forwarders: BTreeMap::new(), ended: BTreeMap::new(), created: 0 }
+        Self { params, forwarders: BTreeMap::new(), created: 0 }
     }
 
     /// Checks that the messages are valid, and that a save of `max_size` bytes and the outbox have room for them.
@@ -123,30 +108,15 @@ impl Machine {
     fn on_added(&mut self, records: &[Record]) -> bool {
         let mut must_wake = false;
         for record in records {
-            let Some(forwarder) = self.forwarder_of(record) else { continue };
+            let Some(section) = records::section(record) else { continue };
+            let forwarder = self.forwarders.entry(section).or_insert_with(|| {
+                self.created += 1;
+                Forwarder::new(&self.params, self.created)
+            });
             must_wake |= forwarder.is_asleep();
             forwarder.on_added(record);
         }
         must_wake
-    }
-
-    /// Like [`on_added`](Self::on_added), for records that it will get later. No new message can then pass them.
-    fn on_found(&mut self, records: &[Record]) {
-        for record in records {
-            if let Some(forwarder) = self.forwarder_of(record) {
-                forwarder.on_found(record);
-            }
-        }
-    }
-
-    /// Returns `None` for a record that is no message.
-    fn forwarder_of(&mut self, record: &Record) -> Option<&mut Forwarder> {
-        let forwarder = self.forwarders.entry(records::section(record)?).or_insert_with_key(|section| {
-            self.created += 1;
-            let last_due = self.ended.remove(section).unwrap_or_default();
-            Forwarder::new(&self.params, self.created, last_due)
-        });
-        Some(forwarder)
     }
 
     /// Forgets the sizes of the records in all other shards.
@@ -180,21 +150,14 @@ impl Machine {
     fn handle(&mut self, section: &SectionKey, input: Input, situation: Situation<'_>) -> (Output, Option<QueueError>) {
         let forwarder = self.forwarders.get_mut(section).expect("a forwarder stays until its end");
         let had_error = forwarder.error().is_some();
-        let output = forwarder.handle(input, &Context { section, clocks: &self.clocks, situation });
+        let output = forwarder.handle(input, &Context { section, situation });
         let new_error = forwarder.error().filter(|_| !had_error).cloned();
         let first_error =
             new_error.filter(|_| self.of_queue(section.queue()).filter_map(Forwarder::error).count() == 1);
         if matches!(output, Output::End) {
-            let forwarder = self.forwarders.remove(section).expect("it has just been used");
-            self.ended.insert(section.clone(), forwarder.into_last_due());
+            self.forwarders.remove(section);
         }
         (output, first_error)
-    }
-
-    /// Frees the memory of the forwarders that have ended.
-    fn expire(&mut self, now: Now) {
-        self.ended.values_mut().for_each(|last_due| last_due.expire(now.steady));
-        self.ended.retain(|_, last_due| !last_due.is_empty());
     }
 
     /// Takes the removal of a refused message. Its record is absent if the store no longer had it.
@@ -202,17 +165,6 @@ impl Machine {
         if let Some(forwarder) = self.forwarders.get_mut(message.section()) {
             forwarder.on_deleted(message, record);
         }
-    }
-
-    /// Returns the writes that let the next owners of the delayed messages continue after a step of the system's clock.
-    /// A shard whose delayed records are found or committed after the step gets its write then.
-    fn readings(&self, epochs: &Epochs, now: Now) -> Vec<RecordWrite> {
-        let shards: BTreeSet<_> = self.forwarders.values().flat_map(Forwarder::shards_with_delays).collect();
-        let write = |shard| {
-            let record = records::of_reading(shard, self.clocks.reading(shard, now)?);
-            Some(RecordWrite::without_state(shard, *epochs.get(&shard)?, vec![record]))
-        };
-        shards.into_iter().filter(|shard| self.clocks.has_unsaved_step(*shard)).filter_map(write).collect()
     }
 
     fn is_empty(&self) -> bool {

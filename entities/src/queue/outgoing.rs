@@ -6,9 +6,10 @@ use std::time::Duration;
 
 use distribute::{Message, Node};
 
+use crate::queue::clock::system_time;
 use crate::queue::item::{Item, decode};
 use crate::queue::name::SectionKey;
-use crate::queue::stored::{Delay, DelayedItem, Millis, Reading, delay_millis, seal};
+use crate::queue::stored::{Delay, DelayedItem, Millis, delay_millis, seal};
 use crate::queue::{Queue, QueueError};
 use crate::store::Record;
 
@@ -19,20 +20,6 @@ pub(super) const DELAYED_PREFIX: &str = "outbox-later ";
 /// Upper bound for the size of a record without its item and the key of its section, in bytes.
 const RECORD_OVERHEAD: usize = 125;
 const DELAY_OVERHEAD: usize = 32;
-
-/// The place of a message among the records of its outbox.
-#[derive(Clone, Copy)]
-pub(super) struct Stamp {
-    pub(super) series: u64,
-    pub(super) due: Millis,
-    pub(super) sequence: u64,
-}
-
-impl fmt::Display for Stamp {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:016x} {:012x} {:016x}", self.series, self.due, self.sequence)
-    }
-}
 
 /// A message with its delay.
 type Addressed = (SectionKey, Item, Option<Millis>);
@@ -51,11 +38,10 @@ impl Outgoing {
         queue: &Queue<T>,
         key: &dyn fmt::Display,
         message: &T,
-        delay: Duration,
         node: Option<&Node>,
     ) -> Self {
         match Item::encode(queue, key, message, node) {
-            Ok((section, item)) => Self::one(section, item, delay),
+            Ok((section, item)) => Self::one(section, item, Duration::ZERO),
             Err(error) => Self { error: Some(Box::new(error)), ..Self::default() },
         }
     }
@@ -93,15 +79,15 @@ impl Outgoing {
         of_queue.map(|(_, item, _)| Ok((item.key.to_string(), decode(&item.envelope()?, None)?))).collect()
     }
 
-    /// Both times of a delayed record are from one reading, because the next owner continues the clock from them.
-    pub(super) fn into_records(self, shard: u16, now: Reading, sequence: u64) -> Vec<Record> {
+    /// The epoch and the sequence of the save order the records.
+    pub(crate) fn into_records(self, shard: u16, epoch: u64, sequence: u64) -> Vec<Record> {
         assert!(self.error.is_none(), "the messages are checked before their save");
         let record = |(index, (section, item, delay)): (_, Addressed)| {
             let prefix = if delay.is_some() { DELAYED_PREFIX } else { PREFIX };
-            let stamp = Stamp { series: now.series, due: now.time + delay.unwrap_or(0), sequence };
+            let stamp = format_args!("{epoch:016x} {sequence:016x}");
             let name = format!("{prefix}{section} {stamp} {index:08x} {shard:03x}");
             let value = match delay {
-                Some(length) => seal(&name, &DelayedItem { item, delay: Delay { start: now.system, length } }),
+                Some(length) => seal(&name, &DelayedItem { item, delay: Delay { start: system_time(), length } }),
                 None => seal(&name, &item),
             };
             Record { shard, value, name }

@@ -76,7 +76,11 @@ pub(super) enum Command {
 impl Command {
     /// Returns whether the removal of other records may wait for this command.
     pub(super) fn may_free_space(&self) -> bool {
-        matches!(self, Self::Append { source: Source::Handler | Source::Outbox { .. }, .. } | Self::Discard(_))
+        match self {
+            Self::AppendWith { options, .. } if !options.delays.is_empty() => false,
+            Self::Append { source, .. } | Self::AppendWith { source, .. } => !matches!(source, Source::Sender),
+            other => matches!(other, Self::Discard(_)),
+        }
     }
 
     /// Returns a plain `Append` for the default options.
@@ -93,8 +97,21 @@ impl Command {
 pub(super) struct Options {
     /// The delays of the first items.
     pub(super) delays: Vec<Millis>,
-    /// Asks for [`Reply::Duplicate`]. The section remembers it like an id, so that a repetition of this request is no duplicate.
+    /// Asks for [`Reply::Duplicate`]. Without `request`, the section remembers it like an id, so that a repetition of this
+    /// request is no duplicate.
     pub(super) receipt: Option<MessageId>,
+    /// A random number for the send of one item with a chosen id. It asks for [`Reply::IdTaken`] and [`Reply::IdCancelled`].
+    #[serde(default)]
+    pub(super) request: Option<u32>,
+    /// The job that sends the items to its own queue and key.
+    #[serde(default)]
+    pub(super) origin: Option<Origin>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Origin {
+    pub(super) consumer: String,
+    pub(super) position: Position,
 }
 
 /// One step in discarding the unfinished messages of a consumer.
@@ -106,7 +123,7 @@ pub struct Discard {
     pub step: DiscardStep,
 }
 
-/// Delayed messages are first, because they move to the backlog.
+/// Each step discards all that it can, so it continues with `Start`. Only a host of 0.1.6 responds with the other variants.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub enum DiscardStep {
     #[default]
@@ -162,6 +179,10 @@ pub(super) enum Reply {
     /// Another request has stored the items.
     Duplicate,
     Discarded(Discarded),
+    /// Another request has stored another value with this id.
+    IdTaken,
+    /// Another request has stored the item, and it was cancelled.
+    IdCancelled,
 }
 
 #[derive(Debug, Serialize, Deserialize)]

@@ -46,6 +46,10 @@ impl Requests {
         &self.0.node
     }
 
+    pub(super) fn has_node_of(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.0, &other.0)
+    }
+
     pub(super) fn is_of_guest(&self) -> bool {
         self.0.is_of_guest
     }

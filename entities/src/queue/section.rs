@@ -3,10 +3,13 @@
 //! Each change of the stored state is first a [`Draft`]. It takes effect with [`Section::commit`], after its save, so a
 //! refused save leaves no trace. One draft exists at a time, while workers continue to change the [`Window`]s.
 
+mod appends;
 mod delayed;
+mod discards;
 mod draft;
 mod heavy_keys;
 mod ids;
+mod index;
 mod space;
 #[cfg(test)]
 mod tests;
@@ -17,12 +20,13 @@ use std::time::Duration;
 
 pub(super) use self::draft::{Draft, MAX_OBSOLETE};
 pub(super) use self::ids::Ids;
+use self::index::Index;
+pub(super) use self::index::Missing;
 pub(super) use self::window::{CallId, Departure, HostCondition, Presence, Terms, Window};
-use super::item::Item;
 use super::name::SectionKey;
-use super::protocol::{Failure, Options, Source};
+use super::protocol::Source;
 use super::stats::{ConsumerStats, QueueStats};
-use super::stored::{Annex, Millis, Offsets, Series, State, seal};
+use super::stored::{Annex, Chunk, Delayed, Millis, Offsets, Series, State, seal};
 use crate::store::Record;
 
 pub(super) struct Section {
@@ -30,6 +34,7 @@ pub(super) struct Section {
     /// The stored state, apart from changes that need no save.
     state: State,
     ids: Ids,
+    index: Index,
     /// Without the runs, which the windows have.
     annex: Annex,
     /// The newest annex in the store, with the name of its record.
@@ -48,15 +53,6 @@ struct Unsampled {
     delayed: u64,
 }
 
-/// The result of an append that has succeeded.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Appended {
-    /// Whether the draft has some of the items. Otherwise all are stored already.
-    pub(super) needs_save: bool,
-    /// Whether the items are from another request than the one with the receipt.
-    pub(super) is_duplicate: bool,
-}
-
 impl Section {
     pub(super) fn new(key: SectionKey, state: State, ids: Ids, stored_annex: Option<(String, Annex)>) -> Self {
         let mut annex = stored_annex.as_ref().map(|(_, annex)| annex.clone()).unwrap_or_default();
@@ -69,7 +65,8 @@ impl Section {
             windows.insert(name.clone(), window);
         }
         let next_due = (state.saves > 0).then_some(0);
-        Self { key, state, ids, annex, stored_annex, next_due, unsampled: Unsampled::default(), windows }
+        let index = Index::new(&state, next_due.is_some());
+        Self { key, state, ids, index, annex, stored_annex, next_due, unsampled: Unsampled::default(), windows }
     }
 
     pub(super) fn state(&self) -> &State {
@@ -136,54 +133,25 @@ impl Section {
         draft
     }
 
-    /// Adds the items that are no repetitions. Their delays start at the arrival of the request, which may have waited for a save.
-    pub(super) fn append(
-        &self,
-        draft: &mut Draft,
-        items: &[Item],
-        source: Source,
-        options: &Options,
-        arrival: Millis,
-    ) -> Result<Appended, Failure> {
-        if let Source::Outbox { released: Some(released), .. } = source {
-            draft.state.ids.release(released);
-        }
-        let delays = options.delays.iter().copied().chain(std::iter::repeat(0));
-        let unknown: Vec<_> = items.iter().zip(delays).filter(|(item, _)| !self.ids.contains(item.id)).collect();
-        if unknown.iter().all(|(item, _)| draft.ids.contains(&item.id)) {
-            let is_duplicate = options.receipt.is_some_and(|id| !self.ids.contains(id) && !draft.ids.contains(&id));
-            return Ok(Appended { needs_save: !unknown.is_empty(), is_duplicate });
-        }
-        let delayed = unknown.iter().filter(|(_, delay)| *delay > 0).count();
-        let has_space = draft.has_space(items, source) || delayed == unknown.len() && draft.has_space_later();
-        if !has_space {
-            return Err(Failure::Full { slowest: draft.state.slowest_consumer() });
-        }
-        if delayed > 0 && !draft.has_space_for_delayed(items) {
-            return Err(Failure::TooManyDelayed);
-        }
-        let first_page = draft.state.ids.next_page();
-        for (item, delay) in unknown {
-            match draft.add_id(item.id) {
-                true if delay > 0 => draft.add_delayed(item.clone(), delay, arrival),
-                true => draft.add_message(item.clone(), None),
-                false => {}
-            }
-        }
-        if let Some(receipt) = options.receipt.filter(|id| !self.ids.contains(*id)) {
-            draft.add_id(receipt);
-        }
-        if let Source::Outbox { hold, .. } = source {
-            draft.state.ids.hold(hold, first_page, draft.state.time);
-        }
-        Ok(Appended { needs_save: true, is_duplicate: false })
+    /// Returns the next read that the index needs, and keeps the index from now on.
+    pub(super) fn missing_in_index(&mut self) -> Option<Missing> {
+        self.index.is_needed = true;
+        self.index.missing(&self.state)
+    }
+
+    pub(super) fn index_delayed(&mut self, messages: &[Delayed]) {
+        self.index.on_delayed_read(messages);
+    }
+
+    pub(super) fn index_chunks(&mut self, chunks: &[Chunk]) {
+        self.index.on_chunks_read(chunks);
     }
 
     /// Completes a draft, and returns its encoded state and its records.
     pub(super) fn seal(&self, draft: &mut Draft) -> (distribute::Bytes, Vec<Record>) {
         let Draft { state, chunks, id_pages, dead_letters, delayed, .. } = draft;
         state.saves += 1;
-        *id_pages = state.ids.take_full_pages(state.time);
+        *id_pages = state.ids.take_full_pages(&mut state.id_notes, state.time);
         state.obsolete.extend(self.ids.unneeded(&state.ids).map(|page| Series::Ids.name(&self.key, page)));
         let mut records = std::mem::take(dead_letters);
         records.extend(chunks.iter().map(|chunk| Series::Chunks.record(&self.key, chunk.positions().end - 1, chunk)));
@@ -204,6 +172,7 @@ impl Section {
     /// Applies a draft that is saved, or that needs no save. `annex_name` is present if the save had the annex.
     pub(super) fn commit(&mut self, draft: Draft, annex_name: Option<String>, now: Millis) {
         self.unsampled = draft.unsampled;
+        self.index.on_saved(&self.state, &draft);
         let Draft { mut state, mut annex, next_due, chunks, ids, id_pages, checkpoints, needs_save, .. } = draft;
         if let Some(name) = annex_name {
             let replaced = self.stored_annex.replace((name, annex.clone()));

@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::time::Duration;
 
 use distribute::Message;
@@ -9,15 +10,37 @@ use distribute::Message;
 use super::item::{Item, Items, MessageId};
 use super::name::SectionKey;
 use super::outgoing::Outgoing;
-use super::protocol::{Command, Options, Reply, Source};
+use super::protocol::{Command, Options, Origin, Reply, Source};
 use super::requests::Requests;
-use super::stored::delay_millis;
+use super::stored::{Position, delay_millis};
+use super::untyped::Untyped;
 use super::{Queue, QueueError};
 use crate::BoxFuture;
-use crate::context::IN_JOB;
+use crate::key::Key;
 
 /// Stores a message within a timeout.
 type Save = dyn FnOnce(Outgoing, Duration) -> BoxFuture<'static, Result<(), QueueError>> + Send + Sync;
+
+tokio::task_local! {
+    /// Is set in the handler of a queue's message.
+    pub(super) static JOB: RunningJob;
+}
+
+pub(super) struct RunningJob {
+    pub(super) consumer: Arc<Untyped>,
+    pub(super) key: Key,
+    pub(super) position: Position,
+}
+
+impl RunningJob {
+    /// Returns `None` unless a message goes to the queue and the key of this job.
+    fn origin(&self, requests: &Requests, queue: &str, key: &Key) -> Option<Origin> {
+        let consumer = &*self.consumer;
+        // A queue of another cluster may have the same name.
+        let is_own = self.key == *key && consumer.queue == queue && consumer.requests.has_node_of(requests);
+        is_own.then(|| Origin { consumer: consumer.name.clone(), position: self.position })
+    }
+}
 
 pub(super) enum Destination {
     Queue,
@@ -63,12 +86,16 @@ impl Sending {
 
     /// Names the message, for example by the number of an order. The default is a random id.
     ///
-    /// A later message with the same queue, key and id succeeds, but is not stored, even if the first one is finished
-    /// or dead by then. Each key thus has its own ids. Use [`if_new`](Self::if_new) to learn whether a message was such
-    /// a duplicate. [`Job::id`](super::Job::id) is a hash of the three values.
+    /// A later message with the same queue, key and id is not stored, even if the first one is finished or dead by then. Each
+    /// key thus has its own ids. [`Job::id`](super::Job::id) is a hash of the three values.
     ///
-    /// Each of the 16 [sections](crate::queue#sections) of a queue remembers its last 65,536 ids. A message that is
-    /// repeated later than that is stored again, with the same `Job::id`.
+    /// Such a send succeeds if it repeats the first one. It fails with [`QueueError::IdTaken`] if its encoded value differs, and
+    /// with [`QueueError::IdCancelled`] if a consumer has cancelled the first one. Two equal `HashMap`s or `HashSet`s can have
+    /// different encodings, so use `BTreeMap` and `BTreeSet` in such a message. [`if_new`](Self::if_new) returns false in all
+    /// three cases. A send to an outbox cannot know of them, and the queue ignores its message.
+    ///
+    /// Each of the 16 [sections](crate::queue#sections) of a queue remembers its last 65,536 ids, and those of all messages that
+    /// still wait. A message that is repeated later than that is stored again, with the same `Job::id`.
     pub fn id(mut self, id: impl fmt::Display) -> Self {
         if let Ok((section, item)) = &mut self.message {
             item.id = MessageId::chosen(section.queue(), &item.key, &id);
@@ -86,31 +113,21 @@ impl Sending {
     /// Keeps the message from the consumers for this time. It is stored at once. The longest delay is 100 years, and a
     /// longer one counts as 100 years.
     ///
-    /// **When the message is due, it joins the end of its key's queue.** It thus holds up no later message, and
-    /// messages with the same delay keep their order, except as described below for outboxes.
-    /// [`Consumer::cancel`](super::Consumer::cancel) discards it once the queue has it. From then on, it does not wait for
-    /// messages that an outage keeps in an outbox.
+    /// The delay starts when the queue has the message, so the time in a [`LocalOutbox`](super::LocalOutbox) does not count.
+    /// **When the message is due, it joins the end of its key's queue.** It thus holds up no later message, and messages with
+    /// the same delay keep their order. Until it has run, [`Consumer::cancel`](super::Consumer::cancel) discards it.
     ///
-    /// The time that it waits in an outbox or for an earlier save counts towards the delay, but the time until the queue's host
-    /// has the request does not. A message can thus be late, and a message without a delay can then pass it.
-    ///
-    /// An outbox keeps the order by extending the next equal delays of the key, by up to the duration of its request. It cannot
-    /// do so without the response: after a timeout, a move of the entity, or a restart. Two messages then swap if the first one
-    /// is late by more than the time between them.
-    ///
-    /// Setting the system's clock changes no running delay. That clock measures only the time between two processes, and each
+    /// Setting the system's clock changes no running delay. That clock measures only the time between two hosts, and each
     /// step counts as a correction.
     ///
     /// Delayed messages have a [limit](super::Queues::set_max_size) of their own, beyond which the send fails with
-    /// [`QueueError::TooManyDelayed`]. An outbox then keeps its delayed messages until they fit or are due, and forwards
-    /// the others.
+    /// [`QueueError::TooManyDelayed`]. An outbox then keeps its delayed messages until they fit, and forwards the others.
     pub fn delay(mut self, delay: Duration) -> Self {
         self.delay = delay;
         self
     }
 
-    /// Sends the message, and returns false if an earlier send has stored its [`id`](Self::id). The message takes two of the
-    /// remembered ids.
+    /// Sends the message, and returns false if an earlier send has stored its [`id`](Self::id).
     ///
     /// # Errors
     /// The errors of a plain send. An outbox does not know the ids of a queue, so it fails with
@@ -132,10 +149,18 @@ impl Sending {
         if let Destination::Outbox(save) = self.destination {
             return save(Outgoing::one(section, item, self.delay), self.timeout).await.map(|()| Reply::Done);
         }
-        let source = if IN_JOB.try_with(|()| ()).is_ok() { Source::Handler } else { Source::Sender };
+        let (source, origin) = JOB
+            .try_with(|job| (Source::Handler, job.origin(&self.requests, section.queue(), &item.key)))
+            .unwrap_or((Source::Sender, None));
         let delays = if self.delay.is_zero() { Vec::new() } else { vec![delay_millis(self.delay)] };
-        let command = Command::append(Items(vec![item]), source, Options { delays, receipt });
-        self.requests.ask(&section, command, self.timeout).await
+        let request =
+            item.id.may_be_chosen().then(|| getrandom::u32().expect("the operating system has random numbers"));
+        let command = Command::append(Items(vec![item]), source, Options { delays, receipt, request, origin });
+        match self.requests.ask(&section, command, self.timeout).await? {
+            Reply::IdTaken => Err(QueueError::IdTaken),
+            Reply::IdCancelled => Err(QueueError::IdCancelled),
+            reply => Ok(reply),
+        }
     }
 }
 

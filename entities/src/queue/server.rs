@@ -244,7 +244,7 @@ impl Handle {
         check_command(&self.shared.key, &command)?;
         self.shared.host.check_lease().map_err(Failure::Rejected)?;
         let (reply, response) = oneshot::channel();
-        let input = Input { command: Arc::downgrade(&command), arrival: Instant::now(), reply };
+        let input = Input { command: Arc::downgrade(&command), arrival: Instant::now(), reply, discarded: 0 };
         self.inputs.send(input).await.map_err(|_| Failure::MOVED)?;
         let interrupted =
             |_| Rejection::Interrupted("the queue has moved to another host, or was loaded again".to_owned());

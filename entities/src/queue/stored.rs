@@ -8,16 +8,17 @@
 //! | that key, ` dead `, the id of the consumer, a space and the position | [`Dead`] |
 //! | that key, ` annex ` and the number of its save | [`Annex`] |
 //! | that key, ` later `, and time, save, index and number of exempt consumers, with spaces between them | [`Delayed`] |
-//! | in the kind of the sender: `outbox `, that key, and series, time, sequence, index and shard, each after a space | [`Item`] |
+//! | in the kind of the sender: `outbox `, that key, and epoch, sequence, index and shard, each after a space | [`Item`] |
 //! | the same with `outbox-later ` | [`DelayedItem`] |
 //!
-//! Records of outboxes before 0.1.5 have no time, and their series is the epoch.
+//! In outboxes of 0.1.5 and 0.1.6, the first number may be an earlier epoch, and a time follows it. These releases also leave records
+//! that start with `outbox-time/`, which are removed without being read.
 //!
 //! Numbers in names are hexadecimal. A value is an `Envelope` without a shape, followed by the first 16 bytes of the SHA-256 of
 //! its name and that envelope. Fields are read by position, so each edit needs a new version of its type. Earlier releases
 //! ignore a field at the end if that version has `readable_since = 1`.
 
-mod first;
+mod earlier;
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -51,7 +52,7 @@ pub(super) fn delay_millis(delay: Duration) -> Millis {
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize, Message)]
-#[message(tag = "section", version = 2, readable_since = 1, previous = first::State)]
+#[message(tag = "section", version = 3, readable_since = 1, previous = earlier::SecondState)]
 pub(super) struct State {
     /// Makes each state differ from all earlier ones, so that a save notices a late write.
     pub(super) saves: u64,
@@ -69,6 +70,7 @@ pub(super) struct State {
     /// Names of records that may still exist, and are never read again.
     pub(super) obsolete: Vec<String>,
     pub(super) offsets: Offsets,
+    pub(super) id_notes: IdNotes,
 }
 
 impl Default for State {
@@ -85,6 +87,7 @@ impl Default for State {
             ids: IdState::default(),
             obsolete: Vec::new(),
             offsets: Offsets::default(),
+            id_notes: IdNotes::default(),
         }
     }
 }
@@ -194,6 +197,26 @@ pub(super) struct IdState {
     pub(super) holds: Vec<Hold>,
 }
 
+/// Facts about the ids that senders have chosen. A host of 0.1.6 drops them.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(super) struct IdNotes {
+    /// Those of the ids in [`IdState::newest`].
+    pub(super) newest: Vec<Fingerprint>,
+    /// Has a bit for the number of each id whose message was cancelled. The key is that number divided by 64.
+    pub(super) cancelled: BTreeMap<u64, u64>,
+}
+
+/// Tells the repetition of a message from another message with its id.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(super) struct Fingerprint {
+    /// Place of the id among all ids of the section, from 0.
+    pub(super) number: u64,
+    /// See [`Item::digest`].
+    pub(super) digest: u64,
+    /// Identifies the send, unless that came from an outbox or from a release of 0.1.
+    pub(super) request: Option<u32>,
+}
+
 /// Pages with ids of messages that an outbox may still have.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Hold {
@@ -207,10 +230,11 @@ pub(super) struct Hold {
 pub(super) struct HoldId(pub(super) MessageId);
 
 #[derive(Debug, Serialize, Deserialize, Message)]
-#[message(tag = "ids")]
+#[message(tag = "ids", version = 2, readable_since = 1, previous = earlier::IdPage)]
 pub(super) struct IdPage {
     pub(super) number: u64,
     pub(super) ids: Vec<MessageId>,
+    pub(super) fingerprints: Vec<Fingerprint>,
 }
 
 /// Messages with consecutive positions, from one save.
@@ -231,7 +255,7 @@ impl Chunk {
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize, Message)]
-#[message(tag = "dead", version = 2, readable_since = 1, previous = first::Dead)]
+#[message(tag = "dead", version = 2, readable_since = 1, previous = earlier::Dead)]
 pub(super) struct Dead {
     pub(super) item: Item,
     pub(super) position: Position,
@@ -314,25 +338,38 @@ pub(super) struct Delayed {
     pub(super) exempt: Vec<ConsumerId>,
 }
 
-impl Delayed {
-    pub(super) fn name(&self, section: &SectionKey) -> String {
+/// The place of a delayed message in the order of their records.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Slot {
+    due: Millis,
+    order: (u64, u64),
+}
+
+impl Slot {
+    /// Returns the start of the name of its record.
+    pub(super) fn name(self, section: &SectionKey) -> String {
         let (save, index) = self.order;
-        format!("{} {save:016x} {index:08x} {:x}", Series::Delayed.name(section, self.due), self.exempt.len())
+        format!("{} {save:016x} {index:08x}", Series::Delayed.name(section, self.due))
+    }
+
+    pub(super) fn next(self) -> Self {
+        Self { order: (self.order.0, self.order.1 + 1), ..self }
+    }
+}
+
+impl Delayed {
+    pub(super) fn slot(&self) -> Slot {
+        Slot { due: self.due, order: self.order }
+    }
+
+    pub(super) fn name(&self, section: &SectionKey) -> String {
+        format!("{} {:x}", self.slot().name(section), self.exempt.len())
     }
 
     pub(super) fn record(&self, section: &SectionKey) -> Record {
         let name = self.name(section);
         Record { shard: section.key().shard(), value: seal(&name, self), name }
     }
-}
-
-/// The times that the clock of an outbox's series and the system's clock have shown at one moment.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Message)]
-#[message(tag = "outbox-reading")]
-pub(super) struct Reading {
-    pub(super) series: u64,
-    pub(super) time: Millis,
-    pub(super) system: Millis,
 }
 
 /// A message with a delay in an outbox.
@@ -345,7 +382,7 @@ pub(super) struct DelayedItem {
 
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(super) struct Delay {
-    /// By the clock of the sender.
+    /// By the clock of the sender. Only releases of 0.1 read it.
     pub(super) start: Millis,
     pub(super) length: Millis,
 }

@@ -5,9 +5,8 @@ use kit::{World, millis, secs};
 use tokio::time::{Instant, sleep};
 
 use super::clock::{ERROR, Steps};
-use super::local_outbox::KIND as OUTBOX_KIND;
 use super::stored::Offsets;
-use crate::store::{Fault, RecordScan, Store};
+use crate::store::Fault;
 use crate::{LocalOutbox, MemoryStore, Queue, Queues};
 
 const HOUR: i64 = 3_600_000;
@@ -74,44 +73,19 @@ async fn equal_delays_keep_their_order_on_a_next_host_whose_clock_is_behind() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn correction_changes_no_delay_in_an_outbox() {
-    for error in [-HOUR, HOUR] {
-        ERROR.set(error);
-        let (_world, node) = lone_node().await;
-        let outbox = LocalOutbox::open(&node, MemoryStore::new()).await.unwrap();
-        let started = Instant::now();
-        for number in [1, 2] {
-            outbox.send(NUMBERS, "k", &number).delay(secs(50)).await.unwrap();
-            ERROR.set(0);
-            sleep(secs(10)).await;
-        }
-        assert_eq!(two_starts(&node, MemoryStore::new(), started).await, [50, 60], "{error} ms");
-    }
-}
-
-#[tokio::test(start_paused = true)]
-async fn correction_changes_no_delay_although_the_outbox_restarts() {
+async fn delay_from_an_outbox_starts_in_the_queue_whatever_the_clock_has_shown() {
     for error in [-HOUR, HOUR] {
         ERROR.set(error);
         let (_world, node) = lone_node().await;
         let store = MemoryStore::new();
-        let mut outbox = LocalOutbox::open(&node, store.clone()).await.unwrap();
-        let started = Instant::now();
+        let outbox = LocalOutbox::open(&node, store.clone()).await.unwrap();
         outbox.send(NUMBERS, "k", &1).delay(secs(50)).await.unwrap();
+        ERROR.set(0);
         outbox.send(NUMBERS, "k", &2).delay(secs(60)).await.unwrap();
-        for error in [error / 2, 0] {
-            ERROR.set(error);
-            sleep(secs(3)).await;
-        }
-        for _restart in 0..2 {
-            drop(outbox);
-            sleep(secs(10)).await;
-            outbox = LocalOutbox::open(&node, store.clone()).await.unwrap();
-        }
-        assert_eq!(two_starts(&node, MemoryStore::new(), started).await, [50, 60], "{error} ms");
-
-        let _last = LocalOutbox::open(&node, store.clone()).await.unwrap();
-        assert_eq!(store.scan_records(OUTBOX_KIND, &RecordScan::all()).await, Ok(Vec::new()));
+        drop(outbox);
+        sleep(secs(100)).await;
+        let _outbox = LocalOutbox::open(&node, store).await.unwrap();
+        assert_eq!(two_starts(&node, MemoryStore::new(), Instant::now()).await, [50, 60], "{error} ms");
     }
 }
 

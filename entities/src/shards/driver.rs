@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, SystemTime};
 
+use distribute::__companion::{Stall, report_stall};
 use distribute::membership::Membership;
 use distribute::{Mailbox, Node, NodeId};
 use tokio::sync::{mpsc, oneshot};
@@ -14,6 +15,7 @@ use tokio::time::sleep;
 
 use super::closing::Closing;
 use super::departure::Departure;
+use super::history::gone_back;
 use super::later_kinds::LaterKinds;
 use super::other_stores::watch_stores;
 use super::rows::{Nodes, Rows};
@@ -48,6 +50,8 @@ pub(super) struct Driver {
     /// Time at which a host that has not joined gives up.
     start_deadline: Option<Duration>,
     had_lease: bool,
+    /// Present while the store has gone back.
+    stall: Option<Stall>,
     /// Hosts that were logged as those of another cluster.
     foreign: BTreeSet<HostId>,
     /// Receives the shards that have become idle, and the progress of a draining node.
@@ -93,6 +97,7 @@ impl Driver {
             start_deadline: started.is_some().then(|| now + 2 * lease),
             started,
             had_lease: false,
+            stall: None,
             foreign: BTreeSet::new(),
             idle: mpsc::unbounded_channel(),
         };
@@ -144,7 +149,11 @@ impl Driver {
         loop {
             let now = shards.clock.now();
             if let Some(request) = self.machine.poll_request(now) {
-                pending = Some(Box::pin(shards.ask_store(shards.settings.lease_duration / 2, rows.execute(request))));
+                let checked = async {
+                    let outcome = rows.execute(request).await?;
+                    lock(&shards.history).advance(&outcome.0).map(|()| outcome)
+                };
+                pending = Some(Box::pin(shards.ask_store(shards.settings.lease_duration / 2, checked)));
             }
             if self.machine.has_left() || !self.check_start(now) {
                 return;
@@ -167,12 +176,8 @@ impl Driver {
             };
             let now = shards.clock.now();
             let is_read = matches!(input, Input::Response(Response::Rows { .. }));
-            let before = self.machine.own_row().copied();
             self.machine.handle(input, now);
-            if before.zip(self.machine.own_row()).is_some_and(|(before, after)| after.version < before.version) {
-                tracing::warn!(target: TARGET, kind = shards.kind.name, "store has an earlier content; loading again");
-                self.machine.handle(Input::Restored, now);
-            }
+            self.follow_history(now);
             while let Ok(idle) = self.idle.1.try_recv() {
                 self.machine.handle(idle, now);
             }
@@ -185,6 +190,19 @@ impl Driver {
                 self.publish_rows();
                 self.log_foreign_hosts();
             }
+        }
+    }
+
+    fn follow_history(&mut self, now: Duration) {
+        let kind = self.shards.kind.name;
+        let has_gone_back = lock(&self.shards.history).is_contradicted;
+        if !has_gone_back && self.stall.take().is_some() {
+            tracing::info!(target: TARGET, kind, "store has returned");
+        } else if has_gone_back && self.stall.is_none() {
+            tracing::error!(target: TARGET, kind, "store has gone back; waiting for the right one");
+            let stall = |node| report_stall(&node, &format!("host of {kind}"), &gone_back().to_string());
+            self.stall = self.shards.node.upgrade().map(stall);
+            self.machine.handle(Input::StoreWentBack, now);
         }
     }
 

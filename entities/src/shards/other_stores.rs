@@ -9,6 +9,7 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use super::Shards;
+use super::history::{find_contradicted, gone_back};
 use crate::error::HostError;
 use crate::protocol::{self, TableRequest};
 use crate::router::{STEP_ROUND_TRIPS, is_client};
@@ -19,11 +20,17 @@ use crate::{TARGET, lock};
 /// A host that leaves deletes its row, and ends its lease within this time.
 const DEPARTURE_TIME: Duration = Duration::from_millis(100);
 
-/// Fails if a running host uses another store, unless that one is probably wrong. A host that starts at the same time is
-/// left to [`watch_stores`].
+/// Fails if the store has gone back for a running host. Also fails if such a host uses another store, unless that one is probably
+/// wrong. A host that starts at the same time is left to [`watch_stores`].
 pub(super) async fn check_store(shards: &Arc<Shards>, node: &Node) -> Result<(), HostError> {
+    // Only a ready node knows the running hosts, but a host also works without them.
+    let _ = timeout(shards.settings.lease_duration / 5, node.ready()).await;
     let members = members(shards, node);
     let others = find(shards, members.clone()).await;
+    let of_this_store = members.iter().filter(|member| !others.contains(member)).cloned().collect();
+    if find_contradicted(shards, of_this_store, |_| true).await?.is_some() {
+        return Err(gone_back().into());
+    }
     let Some(other) = others.first() else { return Ok(()) };
     let limit = shards.settings.lease_duration / 2;
     let listed = shards.ask_store(limit, listed_hosts(&*shards.store, shards.kind.name)).await?;
@@ -39,7 +46,7 @@ pub(super) async fn check_store(shards: &Arc<Shards>, node: &Node) -> Result<(),
     Err(HostError::OtherStore(other.name().clone()))
 }
 
-/// Reports the members of the group that use another store.
+/// Reports the members of the group that use another store. If the store has gone back for one of them, this host waits too.
 pub(super) async fn watch_stores(shards: &Arc<Shards>) {
     let kind = shards.kind.name;
     let Some(mut changes) = shards.node.upgrade().map(|node| node.groups().subscribe(protocol::group(kind))) else {
@@ -48,7 +55,13 @@ pub(super) async fn watch_stores(shards: &Arc<Shards>) {
     while !matches!(timeout(shards.settings.lease_duration / 5, changes.next()).await, Ok(None)) {
         let Some(mut unlisted) = shards.node.upgrade().map(|node| members(shards, &node)) else { return };
         unlisted.retain(|member| lock(&shards.report).stats.hosts.iter().all(|listed| listed.node != *member));
-        let found = find(shards, unlisted).await;
+        let found = find(shards, unlisted.clone()).await;
+        if !lock(&shards.history).is_contradicted
+            && let Ok(Some(history)) = find_contradicted(shards, unlisted, |history| history.is_contradicted).await
+        {
+            *lock(&shards.history) = history;
+            shards.hint.notify_one();
+        }
         let logged = lock(&shards.report).stats.other_stores.replace(found.clone()).unwrap_or_default();
         for other in found.iter().filter(|other| !logged.contains(other)) {
             tracing::error!(target: TARGET, kind, host = %other, "host uses another store, and serves the same keys");

@@ -12,6 +12,7 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::driver::Driver;
+use super::history::History;
 use super::inspection::KeysRequest;
 use super::later_kinds::LaterKinds;
 use super::other_stores::check_store;
@@ -19,7 +20,7 @@ use super::{Phases, ShardUser, Shards};
 use crate::error::{HostError, StoreError};
 use crate::stats::HostStats;
 use crate::store::{DynStore, HOST_PREFIX};
-use crate::{TARGET, protocol};
+use crate::{TARGET, lock, protocol};
 
 const SHUTDOWN: HostError = HostError::Node(RegistryError::Shutdown);
 
@@ -129,6 +130,8 @@ impl Startup {
         let mut served = Served { node: &node, shards: &shards, handles: Vec::new(), error: None, has_started: false };
         let owner = shards.clone();
         served.add(node.handle_inline(protocol::table_method(self.kind.name), move |request| owner.table(request)));
+        let owner = shards.clone();
+        served.add(node.handle_inline(History::method(self.kind.name), move |()| lock(&owner.history).clone()));
         let user = new_user(&mut served);
         if node.config().inspection {
             served.add_inspection(user.clone());

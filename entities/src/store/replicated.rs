@@ -162,8 +162,8 @@ impl ReplicatedStore {
     /// # Errors
     /// The file is unchanged after each error.
     /// - [`StoreError::InvalidLocation`] for an invalid list, a missing directory, or the file of another node. Also for the
-    ///   file of a `SqliteStore`, if this node is outside its list or a listed node already has a store. Also for a file that has
-    ///   parted from its `-wal`, or can do so because it is mounted alone or has several hard links.
+    ///   file of a `SqliteStore`, if this node is outside its list or a listed node already has a store. Also for a file that can
+    ///   part from its `-wal`, because it is mounted alone or has several hard links.
     /// - [`StoreError::InvalidContent`] or [`StoreError::NewerFormat`] for a file that is foreign, damaged or too new, or that
     ///   has lost commits.
     /// - [`StoreError::Unavailable`] if another voter or a `SqliteStore` has the file open.

@@ -1,6 +1,7 @@
 //! A store in a file of SQLite.
 
 pub(super) mod backup;
+pub(super) mod completeness;
 pub(super) mod digest;
 pub(super) mod files;
 pub(super) mod opening;
@@ -19,6 +20,7 @@ use rusqlite::{Connection, ErrorCode, TransactionBehavior};
 use tokio::sync::Mutex;
 use tokio::task::spawn_blocking;
 
+use self::completeness::Marker;
 use self::files::Files;
 use self::opening::{Format, IfMissing, absolute, connect, connect_checked, open_error};
 use self::room::{Purpose, Room};
@@ -56,13 +58,15 @@ pub(super) const FORMAT_TABLE: &str = "
 /// A store `rooms.db` consists of that file, `rooms.db-wal` and `rooms.db-shm`. If one of the three is deleted or
 /// replaced while the store is open, all operations fail.
 ///
-/// While nodes use the store, a plain copy of `rooms.db` lacks recent changes, so use [`backup`](Self::backup). After a
-/// graceful shutdown of all these nodes, `rooms.db` is complete. The other two files remain until the last clone of the
-/// store is dropped.
+/// While nodes use the store, and after a crash, `rooms.db-wal` has confirmed changes. So mount the directory instead of the
+/// file, and copy the store with [`backup`](Self::backup). After a graceful shutdown of all these nodes, `rooms.db` is
+/// complete. The other two files remain until the last clone of the store is dropped.
 ///
-/// **After a crash, `rooms.db-wal` has confirmed changes.** So mount the directory instead of the file, and move a backup
-/// to another place. The store logs a warning if it can tell that the two files may part: if `rooms.db` is a mount point or
-/// has several hard links, or if only one of them is left.
+/// **A `rooms.db` that lacks the changes of its log does not open**, neither here nor in a `ReplicatedStore`. To accept the loss,
+/// run `DROP TABLE distribute_entities_commit_floor` on it with sqlite3. The file cannot show the loss if a release of 0.1 has
+/// written it last, or if the log is only shortened. Rarely, a full disk or a long read prevents that for a while.
+///
+/// The store logs a warning if the two files are likely to part: if `rooms.db` is a mount point or has several hard links.
 ///
 /// # A full disk
 /// A fourth file, `rooms.db-reserve`, has no data. It occupies a little more than 2 MiB, plus the space that SQLite
@@ -100,6 +104,7 @@ struct Handle {
     lock: Option<WriteLock>,
     files: Arc<Files>,
     room: Arc<Room>,
+    marker: Marker,
 }
 
 impl Drop for Handle {
@@ -115,7 +120,7 @@ impl SqliteStore {
     /// Opens a store. Creates the file if it does not exist, but not its directory.
     ///
     /// # Errors
-    /// [`StoreError`] if the file cannot be opened, has other content, is a damaged backup, or has a newer format.
+    /// [`StoreError`] if the file cannot be opened, has other content, lacks its log, is a damaged backup, or has a newer format.
     /// It is unchanged then.
     pub async fn open(path: impl AsRef<Path>) -> Result<Self, StoreError> {
         let path = absolute(path)?;
@@ -194,6 +199,7 @@ impl SqliteStore {
             match opening::format(&path, &transaction)? {
                 Format::Plain => {
                     digest::verify(&path, &transaction)?;
+                    completeness::check(&path, &transaction)?;
                     break;
                 }
                 Format::Voter => {
@@ -223,7 +229,13 @@ impl SqliteStore {
         let room = Arc::new(Room::new(&path, &writer)?);
         room.prepare(&writer)?;
         let handle = |connection, lock| {
-            Arc::new(Mutex::new(Handle { connection, lock, files: files.clone(), room: room.clone() }))
+            Arc::new(Mutex::new(Handle {
+                connection,
+                lock,
+                files: files.clone(),
+                room: room.clone(),
+                marker: Marker::default(),
+            }))
         };
         Ok(Self { reader: handle(reader, None), writer: handle(writer, lock), files })
     }
@@ -249,8 +261,15 @@ impl SqliteStore {
         work: impl Fn(Tables<'_>) -> rusqlite::Result<T> + Send + 'static,
     ) -> Result<T, StoreError> {
         let kind = kind.to_owned();
-        let work = move |connection: &Connection| work(Tables::new(connection, &kind));
-        run(&self.writer, move |handle| handle.room.write(&mut handle.connection, purpose, work)).await
+        let write = move |Handle { connection, files, room, marker, .. }: &mut Handle| {
+            let result = room.write(connection, purpose, |transaction| {
+                marker.count(transaction)?;
+                work(Tables::new(transaction, &kind))
+            })?;
+            marker.renew(connection, files, room);
+            Ok(result)
+        };
+        run(&self.writer, write).await
     }
 }
 
@@ -318,7 +337,7 @@ impl SqliteStore {
             let writer = self.writer.clone().lock_owned().await;
             let _reader = self.reader.lock().await;
             let done = spawn_blocking(move || {
-                let Handle { connection, lock, files, room } = &*writer;
+                let Handle { connection, lock, files, room, .. } = &*writer;
                 files.check().map_err(StoreError::InvalidLocation)?;
                 let _held = lock.as_ref().map(WriteLock::take).transpose()?;
                 room.checkpoint(connection, "PASSIVE")

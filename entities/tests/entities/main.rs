@@ -14,6 +14,8 @@ mod history;
 mod later_kinds;
 mod lifecycle;
 mod log;
+mod lost_stores;
+mod new_timers;
 mod ordinary_events;
 mod plain;
 mod poor_links;

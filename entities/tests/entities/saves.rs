@@ -131,14 +131,14 @@ async fn active_entity_does_not_overwrite_a_restored_state() {
     assert!(log.append(3).await.unwrap_err().to_string().contains("has changed since it was loaded"));
     assert_eq!((log.append(4).await, cluster.stored("a").await), (Ok(2), Some(vec![1, 4])));
 
-    // With the rows of the backup, reads follow too.
+    // With the rows of the backup, the host stops.
     restore().await;
     let row = store.rows(KIND, "host/").await.unwrap().remove(0);
     for (version, value) in [(row.version, None), (0, Some(row.value))] {
         assert_eq!(store.swap(KIND, &[Change { name: row.name.clone(), version, value }]).await, Ok(vec![true]));
     }
     until("the entities have left memory", || cluster.logs.stats().unwrap().active == 0).await;
-    assert_eq!(log.numbers().await, Ok(vec![1]));
+    assert!(log.numbers().await.unwrap_err().to_string().contains("it has gone back"));
 }
 
 #[tokio::test(start_paused = true)]

@@ -188,9 +188,53 @@ async fn sqlite_tells_an_emptied_log_from_a_checkpoint() {
     fs::write(directory.path().join("store.db-wal"), "").unwrap();
     assert!(save(3).await.unwrap_err().to_string().contains("was emptied"));
     drop(store);
+    assert_lacks_its_log(&path).await;
+    Connection::open(&path).unwrap().execute_batch("DROP TABLE distribute_entities_commit_floor").unwrap();
     let store = SqliteStore::open(&path).await.unwrap();
-    assert_eq!(state(&store, "kind", "a").await.unwrap(), "1");
+    assert_eq!(state(&store, "kind", "a").await.unwrap(), "2");
     assert_eq!(claim(&store, "kind", "a").await, epoch + 1);
+}
+
+async fn assert_lacks_its_log(path: &Path) {
+    let error = SqliteStore::open_existing(path).await.unwrap_err();
+    assert_matches!(&error, StoreError::InvalidContent(reason) if reason.contains("lacks confirmed changes"), "{path:?}");
+}
+
+#[tokio::test]
+async fn sqlite_file_opens_only_with_all_its_commits() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = |name: &str| directory.path().join(name);
+    let stores =
+        [SqliteStore::open(path("store.db")).await.unwrap(), SqliteStore::open(path("store.db")).await.unwrap()];
+    let epoch = claim(&stores[0], "kind", "a").await;
+    let copy = |name: String, suffixes: &[&str]| {
+        for suffix in suffixes {
+            fs::copy(path(&format!("store.db{suffix}")), path(&format!("{name}{suffix}"))).unwrap();
+        }
+        path(&name)
+    };
+    // The log starts again after every fifth save.
+    for sequence in 1..=24 {
+        let store = &stores[usize::from(sequence % 3 == 0)];
+        store.save("kind", &[write("a", epoch, sequence.into(), Some(vec![sequence; 900_000]))]).await.unwrap();
+        let assert_complete = async |file: &Path| {
+            let copy = SqliteStore::open_existing(file).await.unwrap();
+            assert_eq!(state(&copy, "kind", "a").await.unwrap()[0], sequence);
+        };
+        let file = copy(format!("{sequence}.db"), &[""]);
+        assert_lacks_its_log(&file).await;
+        copy(format!("{sequence}.db"), &["-wal"]);
+        if let Some(mode) = ["NORMAL", "EXCLUSIVE"].get(usize::from(sequence % 4)) {
+            let reader = Connection::open(&file).unwrap();
+            reader.execute_batch(&format!("PRAGMA locking_mode = {mode}")).unwrap();
+            reader.query_row("SELECT count(*) FROM sqlite_schema", [], |_| Ok(())).unwrap();
+        }
+        assert_complete(&file).await;
+        if sequence % 12 == 0 {
+            store.checkpoint().await.unwrap();
+            assert_complete(&copy(format!("stopped-{sequence}.db"), &[""])).await;
+        }
+    }
 }
 
 #[tokio::test]

@@ -114,7 +114,23 @@ async fn file_that_has_parted_from_its_log_or_may_do_so_is_rejected() {
     for suffix in ["", "-shm"] {
         fs::copy(site.file(2, suffix), site.file(3, suffix)).unwrap();
     }
-    assert!(rejection(&site, 3, &site.path(3)).await.to_string().contains("was removed after a crash"));
+    assert!(rejection(&site, 3, &site.path(3)).await.to_string().contains("lacks confirmed changes"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn killed_voter_starts_after_a_reader_has_removed_its_log() {
+    let mut site = stopped_voter().await;
+    site.start_all(&[1], &[1], Mode::OpenExisting).await;
+    put(&site.store(1), "a", "second").await;
+    site.kill(&[1]).await;
+    fs::write(site.file(1, "-shm"), [0; 32_768]).unwrap();
+    let reader = rusqlite::Connection::open(site.path(1)).unwrap();
+    reader.execute_batch("PRAGMA locking_mode = EXCLUSIVE").unwrap();
+    reader.query_row("SELECT count(*) FROM sqlite_schema", [], |_| Ok(())).unwrap();
+    drop(reader);
+    assert!(site.file(1, "-shm").exists() && !site.file(1, "-wal").exists());
+    site.start_all(&[1], &[1], Mode::OpenExisting).await;
+    assert_eq!(get(&site.store(1), "a").await.unwrap(), "second");
 }
 
 #[tokio::test(start_paused = true)]

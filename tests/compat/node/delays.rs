@@ -24,9 +24,14 @@ impl Reminder {
     #[idempotent]
     fn remind(&mut self, context: &EntityContext, line: String, delay: Duration) {
         if !std::mem::replace(&mut self.is_sent, true) {
-            context.send_after(delay, LATER, &line, &line);
+            send_later(context, delay, &line);
         }
     }
+}
+
+/// Only an entity of the previous release can delay a message, and `check.sh` gives it that call.
+fn send_later(context: &EntityContext, delay: Duration, line: &String) {
+    panic!("{} cannot send {line} after {delay:?}", context.key());
 }
 
 async fn outbox(node: &Node) -> Result<LocalOutbox> {

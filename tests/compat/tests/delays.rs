@@ -11,7 +11,6 @@ use crate::harness::{Build, Cluster, new_database, output_of, until};
 in_both_orders! {
     stored_delays_and_marks_apply,
     long_job_survives_the_crash_of_its_host,
-    delay_survives_a_step_of_the_clock,
 }
 
 /// The kind whose outbox has delayed messages.
@@ -23,7 +22,8 @@ pub(crate) const WORKER: &str = "worker.txt";
 /// A delay that does not end while these files are in use.
 const FIFTY_YEARS: u64 = 50 * 365 * 24 * 3600;
 
-/// Leaves the mark of a job in a store, and two delayed messages each in its queue and in the outbox of an entity.
+/// Leaves the mark of a job in a store, and two delayed messages each in its queue and in the outbox of an entity. Only
+/// the previous release can write the last two.
 pub(crate) fn store(cluster: &Cluster, build: Build, store: &str) {
     let file = cluster.path().join(WORKER);
     let name = fs::read_to_string(&file).unwrap_or_else(|_| reserve_name("worker"));
@@ -40,7 +40,7 @@ pub(crate) fn store(cluster: &Cluster, build: Build, store: &str) {
     host.stop();
     drop(worker);
 
-    let sender = cluster.start(build, "sender", "");
+    let sender = cluster.start(Build::Released, "sender", "");
     sender.run(format!("delays host-reminders {store}"));
     sender.run(format!("delays send entity distant-reminder {FIFTY_YEARS}"));
     sender.run("delays send entity reminder 1");
@@ -56,8 +56,8 @@ fn store_locally(cluster: &Cluster, build: Build) {
     }
 }
 
-/// Leaves two delayed messages in a local outbox, from a clock that was behind by more than their delays. Only the record
-/// of its correction tells the next owner that the distant one is not due.
+/// Leaves two delayed messages in a local outbox, from a clock that was behind by more than their delays. The previous
+/// release also stores a record of its correction.
 pub(crate) fn store_before_a_step(cluster: &Cluster, build: Build) {
     let directory = tempfile::tempdir().unwrap();
     let library = directory.path().join("wrong_clock.so");
@@ -135,8 +135,12 @@ fn long_job_survives_the_crash_of_its_host(first: Build, second: Build) {
     host.stop();
 }
 
-fn delay_survives_a_step_of_the_clock(writer: Build, reader: Build) {
+#[test]
+#[ignore = "needs the previous release"]
+fn delay_survives_a_step_of_the_clock() {
     let cluster = Cluster::new();
-    store_before_a_step(&cluster, writer);
-    expect_local(&cluster, reader);
+    store_before_a_step(&cluster, Build::Released);
+    expect_local(&cluster, Build::Current);
+    cluster.start(Build::Current, "next", "").run("delays flush");
+    assert_eq!(saved_steps(&cluster), 0);
 }

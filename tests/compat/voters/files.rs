@@ -94,10 +94,6 @@ fn check_receipts(files: &Path) {
     for voter in [1, 2] {
         let file = |suffix| site.cluster.path().join(Site::file(voter) + suffix);
         fs::remove_file(file("-wal")).unwrap();
-        // The index of the log would show the loss too. The saved files have none.
-        if file("-shm").exists() {
-            fs::remove_file(file("-shm")).unwrap();
-        }
         let error = site.refusal(voter, Build::Current);
         assert!(error.contains("has lost its last"), "{error}");
     }

@@ -229,7 +229,7 @@ impl Runner<'_> {
 
     async fn write_with_messages(self, state: CheckedWrite, outgoing: Outgoing) -> Result<(), Cause> {
         let shard = state.write.key.shard();
-        let records = self.host.outbox.stamp(outgoing, shard, state.write.epoch, state.write.sequence).await;
+        let records = outgoing.into_records(shard, state.write.epoch, state.write.sequence);
         self.repeat(RecordWrite::with_state(state, records.clone()), false).await?;
         self.host.outbox.on_added(&records);
         Ok(())

@@ -7,23 +7,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use distribute::Node;
-use distribute::node::LeaseClock;
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use super::clocks::Now;
 use super::forwarder::{Input, Output};
-use super::last_due::RETENTION;
 use super::records::{Stored, removal};
 use super::{Machine, Params, RefusedMessage, Situation};
 use crate::error::{StoreError, explain};
-use crate::queue::clock::system_time;
 use crate::queue::item::MessageId;
 use crate::queue::name::SectionKey;
 use crate::queue::outgoing::Outgoing;
 use crate::queue::requests::Requests;
-use crate::queue::stored::Millis;
 use crate::queue::{OutboxStats, QueueError, TARGET};
 use crate::shards::Epochs;
 use crate::store::{DynStore, Record, RecordRemoval, RecordScan};
@@ -36,11 +31,8 @@ pub(crate) struct Outbox {
     store: Arc<dyn DynStore>,
     kind: &'static str,
     epochs: watch::Receiver<Epochs>,
-    clock: LeaseClock,
     requests: Requests,
     max_message_size: usize,
-    /// Lets the forwarders share one scan for the clocks of gained shards.
-    resuming: tokio::sync::Mutex<()>,
     /// Reports that the store has refused an epoch.
     pub(in crate::queue) fenced: Notify,
 }
@@ -67,20 +59,10 @@ impl Outbox {
             store,
             kind,
             epochs,
-            clock: node.lease_clock(),
             requests,
             max_message_size: node.config().max_message_size,
-            resuming: tokio::sync::Mutex::default(),
             fenced: Notify::new(),
         })
-    }
-
-    fn now(&self) -> Now {
-        Now {
-            instant: Instant::now().into_std(),
-            steady: self.clock.now().as_millis() as Millis,
-            system: system_time(),
-        }
     }
 
     /// Checks that the messages are valid, and that a save of `max_size` bytes and the outbox have room for them.
@@ -128,22 +110,6 @@ impl Outbox {
     }
 
     pub(crate) async fn forward(self: Arc<Self>) {
-        tokio::select! {
-            biased;
-            never = self.start_tasks() => never,
-            never = self.save_steps() => never,
-            never = self.expire() => never,
-        }
-    }
-
-    async fn expire(&self) -> ! {
-        loop {
-            sleep(Duration::from_millis(RETENTION)).await;
-            self.machine.send_modify(|machine| machine.expire(self.now()));
-        }
-    }
-
-    async fn start_tasks(self: &Arc<Self>) -> ! {
         let mut tasks = JoinSet::new();
         loop {
             self.until(Machine::has_new_forwarders).await;
@@ -191,7 +157,7 @@ impl Task {
         let mut handled = None;
         let epochs = outbox.epochs.borrow();
         outbox.machine.send_if_modified(|machine| {
-            let situation = Situation { now: outbox.now(), epochs: &epochs, max_request_size };
+            let situation = Situation { now: Instant::now().into_std(), epochs: &epochs, max_request_size };
             let (output, _) = handled.insert(machine.handle(section, input, situation));
             matches!(output, Output::Pause(_) | Output::Wait(_) | Output::End)
         });
@@ -206,7 +172,6 @@ impl Task {
     async fn perform(&self, output: Output) -> Option<Input> {
         let Self { outbox, section, .. } = self;
         let input = match output {
-            Output::Resume(epochs) => Input::Done(outbox.resume(&epochs).await.map_err(QueueError::from)),
             Output::Scan(scan) => {
                 let records = outbox.read(&scan).await;
                 Input::Scanned(records.map(|records| records.into_iter().map(Stored::decode).collect()))

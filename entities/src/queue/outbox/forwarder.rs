@@ -3,19 +3,16 @@
 //! It works in rounds, and has one [`Output`] in progress at a time. A round passes through these [`State`]s:
 //!
 //! ```text
-//! Resuming                                     if the host has other shards than before
-//! Fetching → Preparing → Sending → Removing    for each kind of refusal whose retry is due
-//! Reading  → Preparing → Sending → Removing    for the next batch; only delayed messages need `Preparing`
+//! Fetching → Sending → Removing    for each kind of refusal whose retry is due
+//! Reading  → Sending → Removing    for the next batch
 //!     └ no batch → Releasing → the end, or Blocked if records remain
 //! ```
 //!
-//! A refusal holds back one key, or the messages that are not due. Other failures lead to `Pausing`, and then to the next round.
+//! A refusal holds back one key, or the delayed messages. Other failures lead to `Pausing`, and then to the next round.
 
 use std::time::{Duration, Instant};
 
-use super::delays::{Delays, RELEASE_TIME};
 use super::hold::Hold;
-use super::last_due::LastDue;
 use super::pace::Pace;
 use super::reader::{Next, Read, Reader};
 use super::records::{Stored, Waiting, removal};
@@ -25,14 +22,14 @@ use super::{Context, Params};
 use crate::error::{StoreError, explain};
 use crate::queue::item::Items;
 use crate::queue::protocol::{Command, Options};
-use crate::queue::stored::Millis;
 use crate::queue::{QueueError, TARGET};
 use crate::shards::Epochs;
 use crate::store::{Record, RecordRemoval, RecordScan};
 
+/// Time after which delayed messages are offered again to a queue that had no space for them.
+const OMISSION_TIME: Duration = Duration::from_secs(1);
+
 pub(super) enum Output {
-    /// Give each of these shards a clock. [`Input::Done`] must follow.
-    Resume(Epochs),
     /// Read a page of records. [`Input::Scanned`] must follow.
     Scan(RecordScan),
     /// Send a request to the section. [`Input::Done`] must follow.
@@ -58,28 +55,16 @@ enum State {
     New,
     /// It waits for its first round, or for the next one after a failure.
     Pausing,
-    /// It waits for the clocks of these shards.
-    Resuming(Epochs),
     /// It reads the record of a refused message.
     Fetching(Retry),
-    /// It reads the next batch. `is_prepared` is set if that replaces a batch which has passed `Preparing`.
-    Reading {
-        read: Read,
-        is_prepared: bool,
-    },
-    /// A delay starts when its request arrives, so an empty request first waits for a gate, a host and the store.
-    Preparing(Batch),
-    /// `has_early` is set if a message is not due yet.
-    Sending {
-        batch: Batch,
-        delays: Vec<Millis>,
-        has_early: bool,
-    },
+    /// It reads the next batch.
+    Reading(Read),
+    Sending(Batch),
     /// The section has the batch.
     Removing(Batch),
     /// It lets the section forget the ids of the last batch.
     Releasing,
-    /// Each record is held back by a refusal, or is not due and has no space in the queue.
+    /// Each record is held back by a refusal, or has a delay for which the queue has no space.
     Blocked,
     Ended,
 }
@@ -88,6 +73,12 @@ enum State {
 struct Batch {
     messages: Vec<Waiting>,
     retry: Option<Retry>,
+}
+
+impl Batch {
+    fn has_delayed(&self) -> bool {
+        self.messages.iter().any(|waiting| waiting.delay > 0)
+    }
 }
 
 /// A further attempt of a refused message.
@@ -102,32 +93,29 @@ pub(super) struct Forwarder {
     state: State,
     reader: Reader,
     refusals: Refusals,
-    delays: Delays,
     hold: Hold,
     pace: Pace,
     sizes: Sizes,
     /// The last failure, until the section responds again.
     failure: Option<QueueError>,
+    /// Reason why the delayed messages wait.
+    refusal_of_delayed: Option<QueueError>,
 }
 
 impl Forwarder {
     /// No other forwarder of the outbox has had this number.
-    pub(super) fn new(params: &Params, number: u64, last_due: LastDue) -> Self {
+    pub(super) fn new(params: &Params, number: u64) -> Self {
         let seed = params.seed.wrapping_add(number);
         Self {
             state: State::New,
             reader: Reader::default(),
             refusals: Refusals::new(seed),
-            delays: Delays::new(number, last_due),
             hold: Hold::new(params.id, number),
             pace: Pace::new(params, seed),
             sizes: Sizes::default(),
             failure: None,
+            refusal_of_delayed: None,
         }
-    }
-
-    pub(super) fn into_last_due(self) -> LastDue {
-        self.delays.into_last_due()
     }
 
     pub(super) fn is_new(&self) -> bool {
@@ -150,7 +138,7 @@ impl Forwarder {
 
     /// Returns a reason why records wait.
     pub(super) fn error(&self) -> Option<&QueueError> {
-        self.failure.as_ref().or_else(|| self.refusals.first_error()).or_else(|| self.delays.error())
+        self.failure.as_ref().or_else(|| self.refusals.first_error()).or(self.refusal_of_delayed.as_ref())
     }
 
     pub(super) fn refused(&self) -> impl Iterator<Item = &RefusedMessage> {
@@ -161,17 +149,8 @@ impl Forwarder {
         self.sizes.total()
     }
 
-    /// Returns the shards that may have delayed messages.
-    pub(super) fn shards_with_delays(&self) -> impl Iterator<Item = u16> {
-        self.sizes.shards().filter(|_| self.reader.has_delayed())
-    }
-
     pub(super) fn keep_shards(&mut self, epochs: &Epochs) {
         self.sizes.keep_shards(epochs);
-    }
-
-    pub(super) fn on_found(&mut self, record: &Record) {
-        self.reader.on_added(record, &self.refusals);
     }
 
     pub(super) fn on_added(&mut self, record: &Record) {
@@ -209,25 +188,15 @@ impl Forwarder {
     fn advance(&mut self, state: State, input: Input, context: &Context<'_>) -> Result<Step, QueueError> {
         match (state, input) {
             (State::Pausing | State::Blocked, Input::Woken) => Ok(self.start_round(context)),
-            // After a permanent error, the shards have new clocks.
-            (State::Resuming(_), Input::Done(Err(error))) if !error.is_permanent() => Err(error),
-            (State::Resuming(epochs), Input::Done(_)) => Ok(self.on_resumed(epochs, context)),
             (State::Fetching(retry), Input::Scanned(page)) => Ok(self.on_fetched(retry, page?, context)),
             // The next owner of a shard may have saved records of a sort that this read does not expect.
-            (State::Reading { .. }, Input::Scanned(_)) if self.has_other_shards(context) => {
-                Ok(self.start_round(context))
-            }
-            (State::Reading { read, is_prepared }, Input::Scanned(page)) => {
-                self.on_page(read, page?, is_prepared, context)
-            }
-            // After a refusal, the batch itself shows which message is refused.
-            (State::Preparing(_), Input::Done(Err(error))) if Refusal::of(&error).is_none() => Err(error),
-            (State::Preparing(batch), Input::Done(_)) => Ok(self.on_prepared(batch, context)),
-            (State::Sending { batch, delays, has_early }, Input::Done(result)) => {
+            (State::Reading(_), Input::Scanned(_)) if self.has_other_shards(context) => Ok(self.start_round(context)),
+            (State::Reading(read), Input::Scanned(page)) => self.on_page(read, page?, context),
+            (State::Sending(batch), Input::Done(result)) => {
                 self.hold.on_sent(&batch.messages, &result);
                 match result {
-                    Ok(()) => Ok(self.on_sent(batch, &delays, has_early, context)),
-                    Err(error) => self.on_send_failed(batch, error, has_early, context),
+                    Ok(()) => Ok(self.on_sent(batch)),
+                    Err(error) => self.on_send_failed(batch, error, context),
                 }
             }
             (State::Removing(batch), Input::Done(result)) => {
@@ -246,23 +215,17 @@ impl Forwarder {
 
     fn start_round(&mut self, context: &Context<'_>) -> Step {
         if self.has_other_shards(context) {
-            let epochs = context.situation.epochs;
-            return (State::Resuming(epochs.clone()), Output::Resume(epochs.clone()));
-        }
-        self.retry_or_read(&Refusal::ALL, context)
-    }
-
-    fn on_resumed(&mut self, epochs: Epochs, context: &Context<'_>) -> Step {
-        self.reader.set_epochs(epochs);
-        for refusal in Refusal::ALL {
-            self.unblock_all(refusal);
+            self.reader.set_epochs(context.situation.epochs.clone());
+            for refusal in Refusal::ALL {
+                self.unblock_all(refusal);
+            }
         }
         self.retry_or_read(&Refusal::ALL, context)
     }
 
     /// Continues a round with the retries of the remaining kinds of refusals, and then with the next batch.
     fn retry_or_read(&mut self, remaining: &[Refusal], context: &Context<'_>) -> Step {
-        let now = context.situation.now.instant;
+        let now = context.situation.now;
         for &refusal in remaining {
             if let Some(message) = self.refusals.start_retry(refusal, now) {
                 tracing::debug!(target: TARGET, section = %context.section, key = ?message.key, "outbox retries a refused message");
@@ -270,19 +233,17 @@ impl Forwarder {
                 return (State::Fetching(Retry { refusal, message }), Output::Scan(scan));
             }
         }
-        if self.reader.include_early_if_due(now) {
+        if self.reader.end_omission_if_due(now) {
             self.pace.probe();
         }
         let limits = self.pace.next_limits(context.situation.max_request_size);
         let (read, scan) = self.reader.start(limits, &self.refusals, context);
-        (State::Reading { read, is_prepared: false }, Output::Scan(scan))
+        (State::Reading(read), Output::Scan(scan))
     }
 
     fn on_fetched(&mut self, retry: Retry, page: Vec<Stored>, context: &Context<'_>) -> Step {
         match page.into_iter().find(|stored| retry.message.is_in(stored.record())) {
-            Some(Stored::Message(waiting)) => {
-                self.prepare(Batch { messages: vec![waiting], retry: Some(retry) }, context)
-            }
+            Some(Stored::Message(waiting)) => self.send(Batch { messages: vec![waiting], retry: Some(retry) }, context),
             Some(Stored::Damaged(..)) => self.end_retry(retry.refusal, context),
             // It is removed or repaired.
             None => {
@@ -293,21 +254,14 @@ impl Forwarder {
     }
 
     fn end_retry(&mut self, refusal: Refusal, context: &Context<'_>) -> Step {
-        self.refusals.end_retry(refusal, self.sizes.total(), context.situation.now.instant);
+        self.refusals.end_retry(refusal, self.sizes.total(), context.situation.now);
         self.retry_or_read(refusal.later(), context)
     }
 
-    fn on_page(
-        &mut self,
-        read: Read,
-        page: Vec<Stored>,
-        is_prepared: bool,
-        context: &Context<'_>,
-    ) -> Result<Step, QueueError> {
+    fn on_page(&mut self, read: Read, page: Vec<Stored>, context: &Context<'_>) -> Result<Step, QueueError> {
         match self.reader.on_scanned(read, page, &self.refusals, context) {
-            Next::Scan(read, scan) => Ok((State::Reading { read, is_prepared }, Output::Scan(scan))),
-            Next::Batch(messages) if is_prepared => Ok(self.send(Batch { messages, retry: None }, context)),
-            Next::Batch(messages) => Ok(self.prepare(Batch { messages, retry: None }, context)),
+            Next::Scan(read, scan) => Ok((State::Reading(read), Output::Scan(scan))),
+            Next::Batch(messages) => Ok(self.send(Batch { messages, retry: None }, context)),
             Next::Damaged(record, error) => {
                 self.block(
                     Refusal::Lasting,
@@ -320,41 +274,24 @@ impl Forwarder {
         }
     }
 
-    fn prepare(&mut self, batch: Batch, context: &Context<'_>) -> Step {
-        if self.delays.remaining(&batch.messages, context).is_empty() {
-            return self.send(batch, context);
-        }
-        (State::Preparing(batch), self.ask(Command::Release(self.hold.unused_id())))
-    }
-
-    fn on_prepared(&mut self, batch: Batch, context: &Context<'_>) -> Step {
-        if batch.retry.is_some() || !self.reader.has_unread() {
-            return self.send(batch, context);
-        }
-        // A message that was added meanwhile may be due before the delayed ones.
-        let limits = self.pace.next_limits(context.situation.max_request_size);
-        let (read, scan) = self.reader.start_again(limits, &self.refusals, context);
-        (State::Reading { read, is_prepared: true }, Output::Scan(scan))
-    }
-
     fn send(&mut self, batch: Batch, context: &Context<'_>) -> Step {
-        let has_early = batch.messages.iter().any(|waiting| context.clocks.is_early(waiting, context.situation.now));
-        let delays = self.delays.remaining(&batch.messages, context);
-        tracing::debug!(target: TARGET, section = %context.section, messages = batch.messages.len(), has_early, "outbox sends messages");
+        tracing::debug!(target: TARGET, section = %context.section, messages = batch.messages.len(), "outbox sends messages");
         let items = Items(batch.messages.iter().map(|waiting| waiting.item.clone()).collect());
-        let options = Options { delays: delays.clone(), receipt: None };
+        let mut options = Options::default();
+        if batch.has_delayed() {
+            options.delays = batch.messages.iter().map(|waiting| waiting.delay).collect();
+        }
         let command = Command::append(items, self.hold.source(self.reader.epochs()), options);
-        (State::Sending { batch, delays, has_early }, self.ask(command))
+        (State::Sending(batch), self.ask(command))
     }
 
     fn ask(&self, command: Command) -> Output {
         Output::Ask { command, timeout: self.pace.timeout() }
     }
 
-    fn on_sent(&mut self, batch: Batch, delays: &[Millis], has_early: bool, context: &Context<'_>) -> Step {
-        self.delays.on_sent(&batch.messages, delays, context);
-        if has_early {
-            self.delays.set_error(None);
+    fn on_sent(&mut self, batch: Batch) -> Step {
+        if batch.has_delayed() {
+            self.refusal_of_delayed = None;
         }
         let removals = batch.messages.iter().map(|waiting| removal(&waiting.record, self.reader.epochs())).collect();
         (State::Removing(batch), Output::Remove(removals))
@@ -364,7 +301,6 @@ impl Forwarder {
         for waiting in &batch.messages {
             self.sizes.remove(&waiting.record);
         }
-        self.delays.on_removed();
         self.failure = None;
         let Some(Retry { refusal, .. }) = batch.retry else {
             self.pace.on_forwarded();
@@ -375,18 +311,12 @@ impl Forwarder {
         self.end_retry(refusal, context)
     }
 
-    fn on_send_failed(
-        &mut self,
-        batch: Batch,
-        error: QueueError,
-        has_early: bool,
-        context: &Context<'_>,
-    ) -> Result<Step, QueueError> {
+    fn on_send_failed(&mut self, batch: Batch, error: QueueError, context: &Context<'_>) -> Result<Step, QueueError> {
         if let Some(retry) = batch.retry {
             return self.on_retry_failed(retry, error, context);
         }
-        if has_early && matches!(error, QueueError::TooManyDelayed(_) | QueueError::Full { .. }) {
-            self.keep_early(error, context);
+        if batch.has_delayed() && matches!(error, QueueError::TooManyDelayed(_) | QueueError::Full { .. }) {
+            self.keep_delayed(error, context);
         } else if let Some(refusal) = Refusal::of(&error) {
             // The refusal of a batch does not name its message.
             self.pace.single_out();
@@ -417,18 +347,18 @@ impl Forwarder {
         Ok(self.end_retry(retry.refusal, context))
     }
 
-    /// A message that is not due holds up no other one, so its key is not held back.
-    fn keep_early(&mut self, error: QueueError, context: &Context<'_>) {
-        tracing::debug!(target: TARGET, section = %context.section, error = explain(&error), "outbox keeps the messages that are not due");
-        self.reader.omit_early_for(RELEASE_TIME, context.situation.now);
-        self.delays.set_error(Some(error));
+    /// A delayed message holds up no other one, so its key is not held back.
+    fn keep_delayed(&mut self, error: QueueError, context: &Context<'_>) {
+        tracing::debug!(target: TARGET, section = %context.section, error = explain(&error), "outbox keeps the delayed messages");
+        self.reader.omit_delayed_until(context.situation.now + OMISSION_TIME);
+        self.refusal_of_delayed = Some(error);
         self.failure = None;
     }
 
     /// Holds back the key of a message. Fails if too many keys are held back, so that the whole section waits.
     fn block(&mut self, refusal: Refusal, message: RefusedMessage, context: &Context<'_>) -> Result<(), QueueError> {
         tracing::debug!(target: TARGET, section = %context.section, key = ?message.key, error = explain(&message.error), "outbox holds back a key");
-        self.refusals.add(refusal, message, self.sizes.total(), context.situation.now.instant)?;
+        self.refusals.add(refusal, message, self.sizes.total(), context.situation.now)?;
         self.failure = None;
         Ok(())
     }
@@ -452,10 +382,10 @@ impl Forwarder {
         if let Some(id) = self.hold.take_released() {
             return (State::Releasing, self.ask(Command::Release(id)));
         }
-        let Some(until) = self.refusals.next_retry().into_iter().chain(self.reader.omits_early_until()).min() else {
+        let Some(until) = self.refusals.next_retry().into_iter().chain(self.reader.end_of_omission()).min() else {
             return (State::Ended, Output::End);
         };
-        let delay = until.saturating_duration_since(context.situation.now.instant);
+        let delay = until.saturating_duration_since(context.situation.now);
         tracing::debug!(target: TARGET, section = %context.section, ?delay, "outbox has only messages that it holds back");
         self.reader.on_exhausted();
         (State::Blocked, Output::Wait(until))

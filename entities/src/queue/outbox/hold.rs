@@ -33,11 +33,6 @@ impl Hold {
         HoldId(MessageId::chosen("", &"".into(), &format_args!("{outbox} {forwarder} {number}")))
     }
 
-    /// Returns an id whose release changes nothing.
-    pub(super) fn unused_id(&self) -> HoldId {
-        self.id(0)
-    }
-
     /// Returns the holds for the next request.
     pub(super) fn source(&mut self, epochs: &Epochs) -> Source {
         let has_lost_shard = self.unremoved.values().any(|shard| !epochs.contains_key(shard));

@@ -3,13 +3,12 @@
 //! Saves commit out of order, so each read starts at the first record. A cursor only passes the records of keys that are held
 //! back, and returns for each record that is added before it.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::time::{Duration, Instant};
+use std::collections::BTreeSet;
+use std::time::Instant;
 
 use super::Context;
-use super::clocks::Now;
 use super::pace::Limits;
-use super::page::{Delayed, Page, Progress, Selection};
+use super::page::{Page, Progress, Selection};
 use super::records::{Stored, Waiting, after, is_delayed, key, order};
 use super::refusals::Refusals;
 use crate::error::StoreError;
@@ -20,25 +19,14 @@ use crate::store::{Record, RecordScan};
 pub(super) struct Reader {
     /// The shards that it reads.
     epochs: Epochs,
-    /// All records with a lower [`order`] are held back, or belong to the [`Omission`].
+    /// All records with a lower [`order`] are held back or omitted.
     cursor: String,
     news: News,
-    /// For each shard, the lowest [`order`] of the delayed records that were added since the start of the last page.
-    unread_delayed: BTreeMap<u16, String>,
     has_delayed: bool,
-    /// Shards that wait until the others have had a turn. Names start with the series, so some shards would always be first.
+    /// Shards that wait until the others have had a turn. Names start with the epoch, so some shards would always be first.
     served: BTreeSet<u16>,
-    /// The same before the last read.
-    served_before: BTreeSet<u16>,
-    omission: Option<Omission>,
-}
-
-/// A time in which only due messages are read, because the queue has no space for delayed ones.
-struct Omission {
-    until: Instant,
-    /// Pages have the messages that were due then. It stays while the cursor is in use, which may have passed the other ones.
-    /// A message that is sent during such a read may thus wait for the end of the omission.
-    due_at: Now,
+    /// Until then, it omits the delayed messages, because the queue has no space for them.
+    end_of_omission: Option<Instant>,
 }
 
 /// The records that were added or freed since the start of the last page.
@@ -95,26 +83,13 @@ impl Reader {
         self.news = News::Exhausted;
     }
 
-    pub(super) fn has_delayed(&self) -> bool {
-        self.has_delayed
-    }
-
     /// A record that is held back needs no read, because each key that is freed [rewinds](Self::rewind) the reader.
     pub(super) fn on_added(&mut self, record: &Record, refusals: &Refusals) {
-        if is_delayed(record) {
-            self.has_delayed = true;
-            if !self.follows_unread_delayed(record) {
-                self.unread_delayed.insert(record.shard, order(record).to_owned());
-            }
-        }
+        self.has_delayed |= is_delayed(record);
         let is_held_back = !refusals.is_empty() && key(record).is_some_and(|key| refusals.holds_back(&key));
         if !is_held_back && self.first_unread().is_none_or(|unread| order(record) < unread) {
             self.news = News::From(order(record).to_owned());
         }
-    }
-
-    fn follows_unread_delayed(&self, record: &Record) -> bool {
-        self.unread_delayed.get(&record.shard).is_some_and(|unread| unread.as_str() < order(record))
     }
 
     /// Lets the next page start at the first record.
@@ -122,17 +97,17 @@ impl Reader {
         self.news = News::From(String::new());
     }
 
-    pub(super) fn omits_early_until(&self) -> Option<Instant> {
-        self.omission.as_ref().map(|omission| omission.until)
+    pub(super) fn end_of_omission(&self) -> Option<Instant> {
+        self.end_of_omission
     }
 
-    pub(super) fn omit_early_for(&mut self, time: Duration, now: Now) {
-        self.omission = Some(Omission { until: now.instant + time, due_at: now });
+    pub(super) fn omit_delayed_until(&mut self, end: Instant) {
+        self.end_of_omission = Some(end);
     }
 
-    /// Returns true when the time without early messages has ended.
-    pub(super) fn include_early_if_due(&mut self, now: Instant) -> bool {
-        let is_due = self.omission.take_if(|omission| omission.until <= now).is_some();
+    /// Returns true when the time without delayed messages has ended.
+    pub(super) fn end_omission_if_due(&mut self, now: Instant) -> bool {
+        let is_due = self.end_of_omission.take_if(|end| *end <= now).is_some();
         if is_due {
             self.rewind();
         }
@@ -140,26 +115,6 @@ impl Reader {
     }
 
     pub(super) fn start(&mut self, limits: Limits, refusals: &Refusals, context: &Context<'_>) -> (Read, RecordScan) {
-        self.served_before.clone_from(&self.served);
-        self.start_read(limits, refusals, context)
-    }
-
-    /// Reads a batch in place of the last one, from the shards whose turn that was.
-    pub(super) fn start_again(
-        &mut self,
-        limits: Limits,
-        refusals: &Refusals,
-        context: &Context<'_>,
-    ) -> (Read, RecordScan) {
-        self.served.clone_from(&self.served_before);
-        self.start_read(limits, refusals, context)
-    }
-
-    fn start_read(&mut self, limits: Limits, refusals: &Refusals, context: &Context<'_>) -> (Read, RecordScan) {
-        if self.omission.is_some() {
-            // An omitted message may have become due.
-            self.rewind();
-        }
         let (page, scan) = self.start_page(limits, refusals, context);
         (Read { batch_limits: limits, page }, scan)
     }
@@ -169,21 +124,13 @@ impl Reader {
             self.cursor = std::mem::take(&mut self.cursor).min(std::mem::take(unread));
             self.news = News::None;
         }
-        self.unread_delayed.clear();
-        if let Some(omission) = self.omission.as_mut().filter(|_| self.cursor.is_empty()) {
-            omission.due_at = context.situation.now;
-        }
         // The cursor applies to all shards.
         if !refusals.is_empty() {
             self.served.clear();
         }
         let shards = self.epochs.keys().copied().filter(|shard| !self.served.contains(shard)).collect();
-        let delayed = match &self.omission {
-            _ if !self.has_delayed => Delayed::None,
-            Some(omission) => Delayed::DueAt(omission.due_at),
-            None => Delayed::All,
-        };
-        Page::start(Selection { shards, start: self.cursor.clone(), limits, delayed }, context)
+        let with_delayed = self.has_delayed && self.end_of_omission.is_none();
+        Page::start(Selection { shards, start: self.cursor.clone(), limits, with_delayed }, context)
     }
 
     pub(super) fn on_scanned(
@@ -195,11 +142,10 @@ impl Reader {
     ) -> Next {
         let Read { batch_limits, page } = read;
         let mut page_limits = page.limits();
-        let (mut records, is_cut) = match page.on_scanned(found, context) {
+        let (records, is_cut) = match page.on_scanned(found, context) {
             Progress::Scan(page, scan) => return Next::Scan(Read { batch_limits, page }, scan),
             Progress::Complete { records, is_cut } => (records, is_cut),
         };
-        self.remove_overtakers(&mut records);
         let has_omitted_shards = self.take_turns(&records, page_limits, is_cut);
         if records.is_empty() && !has_omitted_shards {
             return Next::Nothing;
@@ -213,18 +159,6 @@ impl Reader {
         }
         let (page, scan) = self.start_page(page_limits, refusals, context);
         Next::Scan(Read { batch_limits, page }, scan)
-    }
-
-    /// Ends the records of a shard before a plain message that would pass a delayed one. That was saved after the scan of its sort.
-    fn remove_overtakers(&self, records: &mut Vec<Stored>) {
-        let mut ended = BTreeSet::new();
-        records.retain(|stored| {
-            let record = stored.record();
-            if !is_delayed(record) && self.follows_unread_delayed(record) {
-                ended.insert(record.shard);
-            }
-            !ended.contains(&record.shard)
-        });
     }
 
     /// Lets the shards of a full or cut page wait for the others. Returns whether the page has omitted shards that may now follow.

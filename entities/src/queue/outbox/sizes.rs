@@ -17,10 +17,6 @@ impl Sizes {
         self.total
     }
 
-    pub(super) fn shards(&self) -> impl Iterator<Item = u16> {
-        self.by_shard.iter().filter(|(_, size)| **size > 0).map(|(shard, _)| *shard)
-    }
-
     pub(super) fn add(&mut self, record: &Record) {
         *self.by_shard.entry(record.shard).or_default() += record.value.len() as u64;
         self.total += record.value.len() as u64;

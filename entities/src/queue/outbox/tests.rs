@@ -2,14 +2,10 @@
 
 mod cases;
 
-use std::time::Instant;
-
 use distribute::error::CallError;
 use fastrand::Rng;
 
-use super::clocks::Findings;
-use super::last_due::RETENTION;
-use super::records::{Stored, TIMED_PREFIX, removal};
+use super::records::Stored;
 use super::*;
 use crate::Key;
 use crate::error::StoreError;
@@ -31,24 +27,19 @@ struct Sent {
     id: MessageId,
     name: String,
     delay: Millis,
-    due: Millis,
 }
 
 /// The first arrival of a message at its section.
 #[derive(Clone, Copy, Debug)]
 struct Arrival {
     number: usize,
-    time: Millis,
-    start: Millis,
-    outbox: MessageId,
-    request: u64,
+    delay: Millis,
 }
 
 /// A save that has not committed yet.
 struct Save {
     host: usize,
     epoch: u64,
-    started: Millis,
     records: Vec<Record>,
     message: Sent,
 }
@@ -58,10 +49,7 @@ struct Host {
     epochs: Epochs,
     /// The shards whose records it has found.
     scanned: Epochs,
-    /// Each steady clock has its own origin.
-    steady_offset: Millis,
-    /// Each has the number of its last output.
-    tasks: BTreeMap<SectionKey, (u64, Progress)>,
+    tasks: BTreeMap<SectionKey, Progress>,
 }
 
 /// An output takes effect in one step, and its response arrives in a later one.
@@ -74,11 +62,8 @@ struct Model {
     random: Rng,
     origin: Instant,
     time: Millis,
-    /// The part of the time that requests can have taken.
-    request_time: Millis,
-    system_offset: Millis,
     hosts: Vec<Host>,
-    /// Numbers the outboxes, their outputs and the saves.
+    /// Numbers the outboxes and the saves.
     last_number: u64,
 
     epochs: Epochs,
@@ -87,8 +72,6 @@ struct Model {
     sent: Vec<Sent>,
 
     arrivals: BTreeMap<MessageId, Arrival>,
-    /// The requests whose success has reached their outbox.
-    confirmed: BTreeSet<u64>,
     holds: Vec<(HoldId, MessageId)>,
     /// One of this many operations fails.
     fault_interval: u32,
@@ -122,8 +105,6 @@ impl Model {
             random: Rng::with_seed(seed),
             origin: Instant::now(),
             time: 0,
-            request_time: 0,
-            system_offset: 1000 * HOUR,
             hosts: Vec::new(),
             last_number: 0,
             epochs: Epochs::new(),
@@ -131,7 +112,6 @@ impl Model {
             saves: BTreeMap::new(),
             sent: Vec::new(),
             arrivals: BTreeMap::new(),
-            confirmed: BTreeSet::new(),
             holds: Vec::new(),
             fault_interval: 8,
             request_sizes: &[1, 2000, usize::MAX],
@@ -160,18 +140,7 @@ impl Model {
 
     fn new_host(&mut self) -> Host {
         let params = Params { is_of_guest: false, timeout: Duration::ZERO, id: self.id(), seed: self.random.u64(..) };
-        Host {
-            machine: Machine::new(params),
-            epochs: Epochs::new(),
-            scanned: Epochs::new(),
-            steady_offset: self.random.u64(..HOUR),
-            tasks: BTreeMap::new(),
-        }
-    }
-
-    fn now(&self, host: usize) -> Now {
-        let instant = self.origin + Duration::from_millis(self.time);
-        Now { instant, steady: self.time + self.hosts[host].steady_offset, system: self.time + self.system_offset }
+        Host { machine: Machine::new(params), epochs: Epochs::new(), scanned: Epochs::new(), tasks: BTreeMap::new() }
     }
 
     fn fails(&mut self) -> bool {
@@ -233,54 +202,13 @@ impl Model {
         std::mem::take(tasks).keys().for_each(|section| machine.on_interrupted(section));
     }
 
-    fn resume(&mut self, host: usize, epochs: &Epochs) {
-        let gained = self.hosts[host].machine.clocks.missing(epochs);
-        let timed = self.scan_all(gained.keys().copied().collect(), TIMED_PREFIX);
-        let mut findings = Findings::default();
-        findings.add(&timed);
-        findings.add(&self.scan_all(findings.shards(), PREFIX));
-        let now = self.now(host);
-        let Host { machine, epochs: owned, .. } = &mut self.hosts[host];
-        machine.on_found(&timed);
-        machine.clocks.start(&gained, &findings, owned, now);
-        let _ = self.remove(&Vec::from_iter(findings.obsolete().map(|record| removal(record, epochs))));
-    }
-
     fn scan_gained_shards(&mut self, host: usize) {
         let Host { epochs, scanned, .. } = &self.hosts[host];
         let gained = epochs.keys().copied().filter(|shard| !scanned.contains_key(shard)).collect();
         let epochs = epochs.clone();
-        self.resume(host, &epochs);
         let records = self.scan_all(gained, PREFIX.trim_end());
         self.hosts[host].machine.on_added(&records);
         self.hosts[host].scanned = epochs;
-    }
-
-    /// The promise covers only a step that the owners have saved. They may get their records after they have noticed it.
-    fn step_clock(&mut self) {
-        (0..2).for_each(|host| self.resume(host, &self.hosts[host].epochs.clone()));
-        self.system_offset = self.random.u64(998 * HOUR..1002 * HOUR);
-        self.hosts.iter_mut().for_each(|host| host.machine.clocks.on_step());
-        (0..2).for_each(|host| self.save_readings(host));
-        Vec::from_iter(self.saves.keys().copied()).into_iter().for_each(|sender| self.end_save(sender));
-        (0..2).for_each(|host| self.scan_gained_shards(host));
-        (0..2).for_each(|host| self.save_readings(host));
-    }
-
-    fn save_readings(&mut self, host: usize) {
-        let writes = self.hosts[host].machine.readings(&self.hosts[host].epochs, self.now(host));
-        for record in writes.into_iter().flat_map(|write| write.records) {
-            self.hosts[host].machine.clocks.on_step_saved(record.shard);
-            self.store.insert(record.name.clone(), record);
-        }
-    }
-
-    /// The promise covers only the saves that end within the retention.
-    fn expire(&mut self, host: usize) {
-        if self.saves.values().all(|save| self.time < save.started + RETENTION) {
-            let now = self.now(host);
-            self.hosts[host].machine.expire(now);
-        }
     }
 
     fn start_random_save(&mut self, sender: u16) {
@@ -293,21 +221,19 @@ impl Model {
         let shard = sender % SHARDS;
         let host = usize::from(self.hosts[1].epochs.contains_key(&shard));
         let epoch = self.epochs[&shard];
-        self.resume(host, &[(shard, epoch)].into());
 
         let (section, mut item) = Item::encode(&Queue::new("q"), &key, &0_u8, None).unwrap();
         let id = self.id();
         item.id = id;
-        let reading = self.hosts[host].machine.clocks.reading(shard, self.now(host)).unwrap();
         let records =
-            Outgoing::one(section, item, Duration::from_millis(delay)).into_records(shard, reading, self.number());
-        let message = Sent { sender, key, id, name: records[0].name.clone(), delay, due: self.time + delay };
-        self.saves.insert(sender, Save { host, epoch, started: self.time, records, message });
+            Outgoing::one(section, item, Duration::from_millis(delay)).into_records(shard, epoch, self.number());
+        let message = Sent { sender, key, id, name: records[0].name.clone(), delay };
+        self.saves.insert(sender, Save { host, epoch, records, message });
     }
 
     /// The outbox also gets the records of a save that may have failed.
     fn end_save(&mut self, sender: u16) {
-        let Save { host, epoch, records, message, .. } = self.saves.remove(&sender).unwrap();
+        let Save { host, epoch, records, message } = self.saves.remove(&sender).unwrap();
         if self.epochs[&(sender % SHARDS)] != epoch {
             return;
         }
@@ -320,18 +246,11 @@ impl Model {
 
     fn run_task(&mut self, host: usize) {
         for section in self.hosts[host].machine.start_forwarders() {
-            let task = (self.number(), Progress::Performed(Input::Woken));
-            assert!(self.hosts[host].tasks.insert(section, task).is_none());
+            assert!(self.hosts[host].tasks.insert(section, Progress::Performed(Input::Woken)).is_none());
         }
         let Some(section) = self.random.choice(self.hosts[host].tasks.keys()).cloned() else { return };
-        let (mut number, progress) = self.hosts[host].tasks.remove(&section).unwrap();
-        if matches!(progress, Progress::Performed(Input::Done(Ok(())))) {
-            self.confirmed.insert(number);
-        }
-        if matches!(progress, Progress::Performed(_)) {
-            number = self.number();
-        }
-        let now = self.now(host);
+        let progress = self.hosts[host].tasks.remove(&section).unwrap();
+        let now = self.origin + Duration::from_millis(self.time);
         let Host { machine, epochs, .. } = &mut self.hosts[host];
         let progress = match progress {
             Progress::Performed(input) => {
@@ -342,17 +261,15 @@ impl Model {
                     output => Progress::Requested(output),
                 }
             }
-            Progress::Requested(Output::Wait(until)) if now.instant < until && machine.holds_back_all(&section) => {
-                progress
-            }
+            Progress::Requested(Output::Wait(until)) if now < until && machine.holds_back_all(&section) => progress,
             Progress::Requested(Output::Ask { .. }) if self.is_slow && self.random.u8(..60) > 0 => progress,
             Progress::Requested(Output::Scan(_)) if self.has_slow_scans && self.random.u8(..20) > 0 => progress,
-            Progress::Requested(output) => Progress::Performed(self.perform(host, number, output)),
+            Progress::Requested(output) => Progress::Performed(self.perform(output)),
         };
-        self.hosts[host].tasks.insert(section, (number, progress));
+        self.hosts[host].tasks.insert(section, progress);
     }
 
-    fn perform(&mut self, host: usize, number: u64, output: Output) -> Input {
+    fn perform(&mut self, output: Output) -> Input {
         let is_lost = self.fails();
         let result = match output {
             Output::Wait(_) | Output::Pause(_) | Output::End => return Input::Woken,
@@ -361,19 +278,15 @@ impl Model {
                 return Input::Scanned(Ok(self.scan(&scan).into_iter().map(Stored::decode).collect()));
             }
             _ if self.fails() => Err(unavailable().into()),
-            Output::Resume(epochs) => {
-                self.resume(host, &epochs);
-                Ok(())
-            }
             Output::Remove(_) if self.refuses_removals => Err(unavailable().into()),
             Output::Remove(removals) => self.remove(&removals),
             Output::Ask { .. } if self.is_down => Err(CallError::Overloaded.into()),
-            Output::Ask { command, .. } => self.on_request(command, self.hosts[host].machine.params.id, number),
+            Output::Ask { command, .. } => self.on_request(command),
         };
         Input::Done(if is_lost { Err(CallError::Timeout(Duration::ZERO).into()) } else { result })
     }
 
-    fn on_request(&mut self, command: Command, outbox: MessageId, request: u64) -> Result<(), QueueError> {
+    fn on_request(&mut self, command: Command) -> Result<(), QueueError> {
         let (items, source, delays) = match command {
             Command::Append { items, source } => (items.0, source, Vec::new()),
             Command::AppendWith { items, source, options } => (items.0, source, options.delays),
@@ -395,8 +308,7 @@ impl Model {
             return Err(QueueError::TooManyDelayed("q".to_owned()));
         }
         for (item, delay) in items.iter().zip(delays.into_iter().chain(std::iter::repeat(0))) {
-            let arrival =
-                Arrival { number: self.arrivals.len(), time: self.time, start: self.time + delay, outbox, request };
+            let arrival = Arrival { number: self.arrivals.len(), delay };
             self.arrivals.entry(item.id).or_insert(arrival);
             self.holds.push((hold, item.id));
         }
@@ -410,43 +322,24 @@ impl Model {
         }
     }
 
-    /// Lets time pass, also within a request.
-    fn spend(&mut self, time: Millis) {
-        self.time += time;
-        self.request_time += time;
-    }
-
-    /// Lets much time pass, but not within a request.
-    fn idle(&mut self, time: Millis) {
-        let mut tasks = self.hosts.iter().flat_map(|host| host.tasks.values());
-        if !tasks.any(|(_, progress)| {
-            matches!(progress, Progress::Requested(Output::Ask { .. }) | Progress::Performed(Input::Done(_)))
-        }) {
-            self.time += time;
-        }
-    }
-
     fn step(&mut self) {
-        let passed = self.random.u64(1..4);
-        self.spend(passed);
+        self.time += self.random.u64(1..4);
         let host = self.random.usize(..2);
         let sender = self.random.u16(..SENDERS);
         match self.random.u16(..1000) {
             0..2 => self.restart(host),
             2..8 => self.move_shard(sender % SHARDS),
-            8..10 => self.interrupt(host),
-            10..13 => self.step_clock(),
+            8..13 => self.interrupt(host),
             13..18 => self.is_down = self.random.bool(),
             18..23 => self.full_key = self.random.choice(keys()).filter(|_| self.random.bool()),
             23..28 => self.lacks_space_for_delays = self.random.u8(..3) < self.crowding,
             28..50 => self.scan_gained_shards(host),
-            50..70 => self.idle(10_000),
+            50..70 => self.time += 10_000,
             70..170 if self.saves.contains_key(&sender) => self.end_save(sender),
             70..170 => self.start_random_save(sender),
             170..173 => self.is_slow = self.random.bool(),
             173..176 => self.has_slow_scans = self.random.u8(..3) == 0,
             176..179 => self.refused_key = self.random.choice(keys()).filter(|_| self.random.u8(..3) == 0),
-            179..189 => self.expire(host),
             _ => self.run_task(host),
         }
     }
@@ -463,7 +356,7 @@ impl Model {
         (0..2).for_each(|host| self.scan_gained_shards(host));
         for _ in 0..10_000 {
             (0..2).for_each(|host| self.run_task(host));
-            self.idle(100);
+            self.time += 100;
             if self.hosts.iter().all(|host| host.machine.is_empty()) {
                 return;
             }
@@ -476,34 +369,19 @@ impl Model {
         assert_eq!(self.arrivals.len(), self.sent.len(), "a message is lost");
         for (at, earlier) in self.sent.iter().enumerate() {
             let first = self.arrivals[&earlier.id];
-            assert!(first.start >= earlier.due, "{first:?} is before {}", earlier.due);
-            assert!(
-                first.start <= first.time.max(earlier.due) + self.request_time,
-                "{first:?} is after {}",
-                earlier.due
-            );
+            assert_eq!(first.delay, earlier.delay);
             let follows = |later: &&Sent| {
-                (later.sender, &later.key) == (earlier.sender, &earlier.key) && later.due >= earlier.due
+                (later.sender, &later.key) == (earlier.sender, &earlier.key) && (earlier.delay == 0 || later.delay > 0)
             };
             for later in self.sent[at + 1..].iter().filter(follows) {
-                let second = self.arrivals[&later.id];
-                assert!(first.number < second.number, "{} {second:?} passes {} {first:?}", later.name, earlier.name);
-                let is_known = first.outbox == second.outbox && self.confirmed.contains(&first.request);
-                if earlier.delay == later.delay && is_known {
-                    assert!(
-                        first.start <= second.start,
-                        "{} {second:?} runs before {} {first:?}",
-                        later.name,
-                        earlier.name
-                    );
-                }
+                assert!(first.number < self.arrivals[&later.id].number, "{} passes {}", later.name, earlier.name);
             }
         }
     }
 }
 
 #[test]
-fn promises_hold_under_failures_moves_restarts_and_steps_of_the_clock() {
+fn promises_hold_under_failures_moves_and_restarts() {
     for seed in kit::test_env::seeds(0..250) {
         let run = || {
             let mut model = Model::new(seed);

@@ -1,7 +1,6 @@
-//! Messages with a delay. Each is a record whose name starts with its time, so neither the state nor the memory lists them.
+//! Messages with a delay. Each is a record whose name starts with its time, so the state need not list them.
 
 use super::Draft;
-use crate::key::Key;
 use crate::queue::item::Item;
 use crate::queue::stored::{Amount, ConsumerId, Delayed, MAX_DELAY, Millis};
 
@@ -9,13 +8,22 @@ use crate::queue::stored::{Amount, ConsumerId, Delayed, MAX_DELAY, Millis};
 const RECORD_OVERHEAD: usize = 320;
 
 impl Draft {
-    pub(super) fn add_delayed(&mut self, item: Item, delay: Millis, start: Millis) {
+    /// Adds a new message, which the `exempt` consumer does not get.
+    pub(super) fn add(&mut self, item: Item, delay: Millis, start: Millis, exempt: Option<ConsumerId>) {
+        if delay == 0 && exempt.is_none() {
+            return self.add_message(item, None);
+        }
         // The request may be newer than the draft, and the clock of the next host must not start before it.
         self.state.time = self.state.time.max(start);
         // The clock rounds down.
         let due = start + delay.min(MAX_DELAY) + 1;
         let order = (self.state.saves, self.delayed.len() as u64);
-        self.store_delayed(Delayed { item, due, order, exempt: Vec::new() });
+        let message = Delayed { item, due, order, exempt: Vec::from_iter(exempt) };
+        match exempt {
+            None => self.store_delayed(message),
+            Some(_) if delay > 0 => self.keep_for_others(message),
+            Some(_) => self.append_for_others(message),
+        }
     }
 
     fn store_delayed(&mut self, message: Delayed) {
@@ -35,6 +43,7 @@ impl Draft {
         let name = message.name(&self.key);
         self.on_added(name.len());
         self.state.obsolete.push(name);
+        self.removed_delayed.push(message.clone());
     }
 
     /// Sets the time of the first delayed message in the store.
@@ -42,6 +51,7 @@ impl Draft {
         assert!(self.delayed.is_empty(), "the store has all delayed messages");
         self.next_due = due;
         if due.is_none() {
+            self.has_found_no_delayed = true;
             self.annex.delayed = Amount::default();
             self.annex.delayed_samples.clear();
         }
@@ -52,12 +62,16 @@ impl Draft {
     }
 
     /// Appends a message that is due.
-    pub(in crate::queue) fn release_delayed(&mut self, mut message: Delayed) {
+    pub(in crate::queue) fn release_delayed(&mut self, message: Delayed) {
         self.remove_delayed(&message);
         if message.exempt.is_empty() {
             return self.add_message(message.item, None);
         }
-        // Each remaining consumer needs a copy, and large ones need several saves.
+        self.append_for_others(message);
+    }
+
+    /// Each remaining consumer needs a copy, and large ones need several saves.
+    fn append_for_others(&mut self, mut message: Delayed) {
         for consumer in self.receivers(&message) {
             self.add_message(message.item.clone(), Some(consumer));
             message.exempt.push(consumer);
@@ -73,27 +87,9 @@ impl Draft {
         }
     }
 
-    /// Returns whether a read of the store would miss messages, because the draft replaces their records.
-    pub(in crate::queue) fn replaces_delayed(&self) -> bool {
-        self.delayed.iter().any(|message| !message.exempt.is_empty())
-    }
-
-    /// Exempts a consumer from the messages of one key or of all. Returns their number.
-    pub(in crate::queue) fn discard_delayed(
-        &mut self,
-        consumer: ConsumerId,
-        key: Option<&Key>,
-        messages: Vec<Delayed>,
-    ) -> u64 {
-        let mut count = 0;
-        for mut message in messages {
-            if key.is_none_or(|key| *key == message.item.key) && !message.exempt.contains(&consumer) {
-                self.remove_delayed(&message);
-                message.exempt.push(consumer);
-                self.keep_for_others(message);
-                count += 1;
-            }
-        }
-        count
+    pub(super) fn exempt(&mut self, consumer: ConsumerId, mut message: Delayed) {
+        self.remove_delayed(&message);
+        message.exempt.push(consumer);
+        self.keep_for_others(message);
     }
 }

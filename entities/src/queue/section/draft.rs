@@ -1,14 +1,15 @@
 //! The next save of a section.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
+use super::ids::NewIds;
 use super::window::Checkpoint;
 use super::{Section, Unsampled};
 use crate::queue::item::{Item, Items, MessageId, PAGE_LEN};
 use crate::queue::name::SectionKey;
 use crate::queue::protocol::Failure;
 use crate::queue::stored::{
-    Amount, Annex, Chunk, ConsumerId, Dead, Delayed, IdPage, Millis, Progress, Series, State, Unclaimed,
+    Amount, Annex, Chunk, ConsumerId, Dead, Delayed, Fingerprint, IdPage, Millis, Progress, Series, State, Unclaimed,
 };
 use crate::store::Record;
 
@@ -36,10 +37,13 @@ pub(in crate::queue) struct Draft {
     pub(in crate::queue) needs_save: bool,
     pub(super) chunks: Vec<Chunk>,
     last_chunk_size: usize,
-    pub(super) ids: BTreeSet<MessageId>,
+    pub(super) ids: NewIds,
     pub(super) id_pages: Vec<IdPage>,
     pub(super) dead_letters: Vec<Record>,
     pub(super) delayed: Vec<Delayed>,
+    pub(super) removed_delayed: Vec<Delayed>,
+    /// Whether the store has no delayed message before this save.
+    pub(super) has_found_no_delayed: bool,
     /// Of the windows that continue.
     pub(super) checkpoints: BTreeMap<String, Checkpoint>,
     /// Remaining bytes for records. The last addition may exceed them.
@@ -57,10 +61,12 @@ impl Draft {
             needs_save: false,
             chunks: Vec::new(),
             last_chunk_size: 0,
-            ids: BTreeSet::new(),
+            ids: NewIds::new(),
             id_pages: Vec::new(),
             dead_letters: Vec::new(),
             delayed: Vec::new(),
+            removed_delayed: Vec::new(),
+            has_found_no_delayed: false,
             checkpoints: BTreeMap::new(),
             room,
         }
@@ -70,13 +76,11 @@ impl Draft {
         self.room > 0
     }
 
-    /// Returns false if the draft has the id already.
-    pub(super) fn add_id(&mut self, id: MessageId) -> bool {
-        let is_new = self.ids.insert(id);
-        if is_new {
-            self.state.ids.newest.push(id);
-        }
-        is_new
+    /// Adds an id that neither the section nor the draft has.
+    pub(super) fn add_id(&mut self, id: MessageId, fingerprint: Option<Fingerprint>) {
+        self.ids.insert(id, fingerprint);
+        self.state.ids.newest.push(id);
+        self.state.id_notes.newest.extend(fingerprint);
     }
 
     pub(super) fn add_message(&mut self, item: Item, only_for: Option<ConsumerId>) {

@@ -51,7 +51,22 @@ impl State {
         position >= self.lowest_cursor() || self.needs(&(position..position + 1))
     }
 
-    fn lowest_cursor(&self) -> Position {
+    /// Returns the first position from this one that is unfinished, or beyond the log.
+    pub(super) fn next_unfinished(&self, from: Position) -> Position {
+        let ranges = self.consumers.values().filter_map(|progress| {
+            progress.unfinished.get(progress.unfinished.partition_point(|range| range.end <= from))
+        });
+        ranges.map(|range| range.start).fold(self.lowest_cursor(), Position::min).max(from)
+    }
+
+    /// Returns an upper bound for the number of the unfinished positions.
+    pub(super) fn max_unfinished(&self) -> usize {
+        let ranges = self.consumers.values().flat_map(|progress| &progress.unfinished);
+        (self.log.positions.end - self.lowest_cursor() + ranges.map(|range| range.end - range.start).sum::<u64>())
+            as usize
+    }
+
+    pub(super) fn lowest_cursor(&self) -> Position {
         self.consumers.values().map(|progress| progress.cursor).min().unwrap_or(self.unclaimed.first)
     }
 

@@ -9,7 +9,9 @@ use std::ops::Range;
 use distribute::Bytes;
 
 use super::*;
+use crate::queue::item::Item;
 use crate::queue::item::MessageId;
+use crate::queue::protocol::Options;
 use crate::queue::protocol::work::{Announcement, Claim, FromWorker, Offer, Outcome, ToWorker};
 use crate::queue::stored::{Chunk, HoldId, Position, WorkerId, unseal};
 use crate::queue::{Cause, Queue};
@@ -43,7 +45,7 @@ fn announcement(call: CallId, claims: Vec<Claim>) -> Announcement {
 impl Rig {
     fn new(max_attempts: Option<u32>) -> Self {
         let state = State { max_size: u64::MAX, ..State::default() };
-        let ids = Ids::load(&state.ids, Vec::new()).unwrap();
+        let ids = Ids::load(&state, Vec::new()).unwrap();
         let mut rig = Self {
             section: Section::new(SectionKey::parse("q/0").unwrap(), state, ids, None),
             records: BTreeMap::new(),
@@ -106,7 +108,7 @@ impl Rig {
     fn restart(&mut self) {
         let Section { key, state, .. } = &self.section;
         let pages = self.records.iter().filter(|(name, _)| name.contains(" ids "));
-        let ids = Ids::load(&state.ids, pages.map(|(name, value)| unseal(name, value).unwrap()).collect()).unwrap();
+        let ids = Ids::load(state, pages.map(|(name, value)| unseal(name, value).unwrap()).collect()).unwrap();
         let annex = self.records.iter().rfind(|(name, _)| name.contains(" annex "));
         let annex = annex.map(|(name, value)| (name.clone(), unseal(name, value).unwrap()));
         self.section = Section::new(key.clone(), state.clone(), ids, annex);
@@ -276,7 +278,7 @@ fn small_chunks_of_a_stuck_key_share_their_pins_and_are_all_removed() {
 #[test]
 fn saved_time_covers_a_delay_that_starts_after_its_draft() {
     let mut rig = Rig::new(None);
-    let options = Options { delays: vec![1000], receipt: None };
+    let options = Options { delays: vec![1000], ..Options::default() };
     rig.save(|section, draft| section.append(draft, &items("k", 0..1, 0), Source::Sender, &options, 20).unwrap());
     assert_eq!(rig.section.resume_clock(0), 20);
 }

@@ -30,7 +30,7 @@ impl Task {
             Command::AppendWith { items, source, options } => {
                 return self.append(items, *source, options, arrival, draft);
             }
-            Command::Discard(discard) => return self.discard(discard, draft).await,
+            Command::Discard(_) => return Ok(Applied::BeforeNextDraft),
             Command::Release(hold) => {
                 draft.state.ids.release(*hold);
                 return Ok(Applied::Now(Reply::Done));
@@ -70,9 +70,12 @@ impl Task {
         if let Some(damage) = self.shared.damage() {
             return Err(Failure::Store(damage));
         }
+        if self.with(|section, _| section.may_have_forgotten(&items.0) && section.missing_in_index().is_some()) {
+            return Ok(Applied::AfterIndex);
+        }
         let arrival = self.shared.time_of(arrival).expect("the section is loaded");
         let appended = self.with(|section, _| section.append(draft, &items.0, source, options, arrival))?;
-        let reply = if appended.is_duplicate { Reply::Duplicate } else { Reply::Done };
+        let reply = appended.reply;
         Ok(if appended.needs_save { Applied::AfterSave(reply) } else { Applied::Now(reply) })
     }
 

@@ -31,7 +31,7 @@ impl Task {
             }
         }
         let missing = |page| StoreError::InvalidContent(format!("{:?} is missing", Series::Ids.name(key, page)));
-        let ids = Ids::load(&state.ids, pages).map_err(missing)?;
+        let ids = Ids::load(&state, pages).map_err(missing)?;
         let annex = self.read_annex(&mut state).await?;
         self.shared.load(Section::new(key.clone(), state, ids, annex));
         Ok(())
@@ -58,7 +58,7 @@ impl Task {
         Ok(Some((name, annex)))
     }
 
-    fn page_size(&self) -> u32 {
+    pub(super) fn page_size(&self) -> u32 {
         PAGE_SIZE.min(self.shared.host.max_batch_size() / 2) as u32
     }
 

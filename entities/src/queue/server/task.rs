@@ -2,6 +2,7 @@
 
 mod round;
 
+use std::collections::VecDeque;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -35,6 +36,8 @@ pub(super) struct Input {
     pub(super) arrival: Instant,
     /// Dropping it reports an unknown effect.
     pub(super) reply: ReplySender,
+    /// Number of the messages that it has discarded from the backlog. A refused save does not bring them back.
+    pub(super) discarded: u64,
 }
 
 /// A reply, and the time at which it is true.
@@ -43,6 +46,8 @@ pub(super) enum Applied {
     AfterSave(Reply),
     /// The command changes a window, which the draft has read already.
     BeforeNextDraft,
+    /// The command is applied again when the index has more messages.
+    AfterIndex,
 }
 
 pub(super) struct Task {
@@ -50,10 +55,12 @@ pub(super) struct Task {
     pub(super) shared: Arc<Shared>,
     pub(super) owned: OwnedKey,
     inputs: mpsc::Receiver<Input>,
-    /// The input that has woken the task.
-    first_input: Option<Input>,
+    /// The input that has woken the task, and those that have waited for the index.
+    first_inputs: VecDeque<Input>,
     /// The inputs for [`Applied::BeforeNextDraft`].
     discards: Vec<Input>,
+    /// The inputs for [`Applied::AfterIndex`].
+    awaiting_index: Vec<Input>,
     store_full: watch::Receiver<()>,
     host_full: watch::Receiver<()>,
     /// Whether the host has just asked unused sections to end.
@@ -99,8 +106,9 @@ impl Task {
             shared,
             owned,
             inputs,
-            first_input: None,
+            first_inputs: VecDeque::new(),
             discards: Vec::new(),
+            awaiting_index: Vec::new(),
             store_full,
             host_full,
             is_unwanted: false,
@@ -143,7 +151,7 @@ impl Task {
             };
             self.shared.unload();
             self.removal = JoinSet::new();
-            self.discards.clear();
+            self.reject_taken(&failure);
             let reject = async {
                 while let Some(input) = self.inputs.recv().await {
                     let _ = input.reply.send(Err(failure.clone()));
@@ -159,7 +167,7 @@ impl Task {
             self.work().await?;
             self.remove_obsolete();
             let makes_room = std::mem::take(&mut self.is_unwanted) && self.with(|section, _| section.is_unused());
-            let is_idle = !self.is_unsure && self.inputs.is_empty() && self.discards.is_empty();
+            let is_idle = !self.is_unsure && self.inputs.is_empty() && !self.has_taken_inputs();
             if is_idle && (makes_room || !self.is_stored()) {
                 return Ok(());
             }
@@ -195,7 +203,17 @@ impl Task {
     }
 
     fn next_input(&mut self) -> Option<Input> {
-        self.first_input.take().or_else(|| self.inputs.try_recv().ok())
+        self.first_inputs.pop_front().or_else(|| self.inputs.try_recv().ok())
+    }
+
+    fn has_taken_inputs(&self) -> bool {
+        !self.first_inputs.is_empty() || !self.discards.is_empty() || !self.awaiting_index.is_empty()
+    }
+
+    fn reject_taken(&mut self, failure: &Failure) {
+        for input in self.first_inputs.drain(..).chain(self.discards.drain(..)).chain(self.awaiting_index.drain(..)) {
+            let _ = input.reply.send(Err(failure.clone()));
+        }
     }
 
     fn removal_time(&mut self) -> Option<Millis> {
@@ -250,13 +268,13 @@ impl Task {
         let removal = self.removal_time();
         let (round, now) = self.with(|section, now| (self.next_round(section, now), now));
         let next = round.into_iter().chain(removal).min().unwrap_or(Millis::MAX);
-        if next <= now || self.first_input.is_some() || !self.discards.is_empty() {
+        if next <= now || self.has_taken_inputs() {
             return;
         }
         tokio::select! {
             biased;
             Ok(()) = self.store_full.changed() => self.times.store_full_at = Some(self.now()),
-            Some(input) = self.inputs.recv() => self.first_input = Some(input),
+            Some(input) = self.inputs.recv() => self.first_inputs.push_back(input),
             Some(removed) = self.removal.join_next() => self.on_removal(removed),
             () = self.shared.has_work.notified() => {}
             Ok(()) = self.owned.phase.changed() => {}
@@ -271,6 +289,7 @@ impl Drop for Task {
         self.server.on_task_ended(&self.shared);
         self.shared.unload();
         self.inputs.close();
+        self.reject_taken(&Failure::MOVED);
         while let Some(input) = self.next_input() {
             let _ = input.reply.send(Err(Failure::MOVED));
         }

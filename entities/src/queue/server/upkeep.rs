@@ -1,9 +1,9 @@
-//! The work that a round does without a request: it fills the windows, appends the messages that are due, and sweeps.
+//! The work that a round does without a request: it fills the windows and the index, appends the messages that are due, and sweeps.
 
 use super::task::Task;
 use crate::error::StoreError;
 use crate::queue::item::PAGE_LEN;
-use crate::queue::section::{Draft, MAX_OBSOLETE};
+use crate::queue::section::{Draft, MAX_OBSOLETE, Missing};
 use crate::queue::stored::{Millis, Position, Series};
 
 /// Maximum number of the reads of skipped messages for one window in one round, and the size of each in bytes.
@@ -40,6 +40,23 @@ impl Task {
         if let Some(position) = self.with_window(consumer, |window, _| window.wanted(end)) {
             let chunks = self.read_chunks(position).await?;
             self.with_window(consumer, |window, now| window.load(&chunks, now));
+        }
+        Ok(())
+    }
+
+    /// Reads one page that the index lacks. No draft may exist.
+    pub(super) async fn extend_index(&self) -> Result<(), StoreError> {
+        match self.with(|section, _| section.missing_in_index()) {
+            None => {}
+            Some(Missing::Delayed(slot)) => {
+                let state = self.with(|section, _| section.state().clone());
+                let messages = self.read_delayed(&state, slot.name(&self.shared.key), Millis::MAX, PAGE_LEN).await?;
+                self.with(|section, _| section.index_delayed(&messages));
+            }
+            Some(Missing::Backlog(position)) => {
+                let chunks = self.read_chunks(position).await?;
+                self.with(|section, _| section.index_chunks(&chunks));
+            }
         }
         Ok(())
     }

@@ -12,12 +12,12 @@ use tokio::time::timeout;
 use tracing::Instrument;
 
 use super::{Handler, Worker};
-use crate::context::IN_JOB;
 use crate::error::explain;
 use crate::queue::cause::{Cause, UNDECODABLE};
 use crate::queue::item::Item;
 use crate::queue::job::{Decided, Decision};
 use crate::queue::protocol::work::{Outcome, Run};
+use crate::queue::sending::{JOB, RunningJob};
 use crate::queue::stored::{Position, delay_millis};
 use crate::queue::untyped::Untyped;
 use crate::queue::{Job, TARGET};
@@ -34,7 +34,8 @@ pub(super) async fn supervise(
     let trace = item.trace();
     let Item { id, key, body, .. } = item;
     let job = header.map(|header| Job { value: header.with_body(body), key: key.clone(), id, position, attempt });
-    let work = IN_JOB.scope((), handle(worker.consumer.clone(), worker.handler.clone(), job));
+    let running_job = RunningJob { consumer: worker.consumer.clone(), key: key.clone(), position };
+    let work = JOB.scope(running_job, handle(worker.consumer.clone(), worker.handler.clone(), job));
     let mut task = JoinSet::new();
     task.spawn(async move {
         let _room = room;

@@ -14,7 +14,7 @@ use super::{receipt, schema};
 use crate::error::StoreError;
 use crate::store::sqlite::files::{beside, file_error, separation};
 use crate::store::sqlite::opening::{Format, IfMissing, check_permission_of_log, format, open_error, reject_directory};
-use crate::store::sqlite::{digest, room};
+use crate::store::sqlite::{completeness, digest, room};
 use crate::store::voters::status::Content;
 
 /// A file that no other voter uses.
@@ -64,6 +64,7 @@ impl VoterFile {
             Format::Empty => Ok(None),
             Format::Plain => {
                 digest::verify(&self.path, &connection)?;
+                completeness::check(&self.path, &connection)?;
                 digest::verify_pages(&connection).map_err(failed)?;
                 drop(connection);
                 self.connect_alone()?;

@@ -12,7 +12,7 @@ use super::format::{Applied, Commits, Entry, Identity, Position, Vote};
 use super::witness::Witness;
 use crate::store::sqlite::digest::{self, verify_pages};
 use crate::store::sqlite::tables::{records, timers};
-use crate::store::sqlite::{FORMAT_TABLE, column, damaged};
+use crate::store::sqlite::{FORMAT_TABLE, column, completeness, damaged};
 
 /// The first four tables must accept the statements of `SqliteStore`.
 const TABLES: &str = "
@@ -141,6 +141,7 @@ pub(super) fn create(connection: &Connection) -> Result<()> {
 pub(super) fn from_plain(connection: &Connection) -> Result<()> {
     drop_views_and_triggers(connection)?;
     connection.execute_batch(&format!("DROP TABLE IF EXISTS {}", digest::TABLE))?;
+    completeness::drop_tables(connection)?;
     connection.execute_batch(timers::TABLE)?;
     connection.execute_batch(records::TABLE)?;
     connection.execute_batch("DROP TABLE distribute_entities_format; DROP INDEX distribute_entities_timers_by_time")?;

@@ -12,7 +12,7 @@ use rusqlite::{Connection, OptionalExtension, Result};
 use sha2::{Digest, Sha256};
 
 use super::files::beside;
-use super::opening::{Reading, connect_read_only, has_log, open_error};
+use super::opening::{Reading, connect_read_only, has_log, has_table, open_error};
 use super::write_lock::WriteLock;
 use super::{column, damaged};
 use crate::error::StoreError;
@@ -114,10 +114,6 @@ fn stored(connection: &Connection) -> Result<Option<Vec<u8>>> {
     }
     let query = format!("SELECT digest FROM {TABLE} JOIN pragma_schema_version USING (schema_version)");
     connection.query_row(&query, [], |row| row.get(0)).optional()
-}
-
-fn has_table(connection: &Connection, name: &str) -> Result<bool> {
-    connection.prepare("SELECT 1 FROM pragma_table_info(?1)")?.exists([name])
 }
 
 fn compute(connection: &Connection) -> Result<Vec<u8>> {

@@ -5,6 +5,7 @@
 use std::fs::{self, File, Metadata};
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
+use std::time::SystemTime;
 
 use super::MIN_FILE_SIZE;
 use crate::error::StoreError;
@@ -17,6 +18,9 @@ const MAX_LINKS: usize = 40;
 
 /// Device and number of a file.
 type FileId = (u64, u64);
+
+/// Changes with each checkpoint: the time of the main file, and the header of the log.
+pub(super) type Stamp = (SystemTime, [u8; 32]);
 
 #[derive(Debug)]
 pub(crate) struct Files {
@@ -50,6 +54,13 @@ impl Files {
         Ok(())
     }
 
+    /// Returns `None` if there is no log, or an empty one.
+    pub(super) fn stamp(&self) -> Option<Stamp> {
+        let mut header = [0; 32];
+        File::open(&self.log).and_then(|mut log| log.read_exact(&mut header)).ok()?;
+        Some((self.path.metadata().and_then(|file| file.modified()).ok()?, header))
+    }
+
     /// A checkpoint may empty the log, and the next commit then writes its header. Otherwise that commit leaves a hole.
     pub(crate) fn has_damaged_log(&self) -> bool {
         let mut start = [0; 4];
@@ -63,13 +74,9 @@ pub(crate) fn separation(path: &Path) -> Option<String> {
     let log = with_suffix(&database, "-wal");
     let file = database.metadata().ok().filter(Metadata::is_file);
     let has_content = |file: &Metadata| file.len() > 0;
-    // Both conditions end with a repeated question, because another process may open or close the store meanwhile.
+    // The condition ends with a repeated question, because another process may open or close the store meanwhile.
     let is_log_alone = log.metadata().is_ok_and(|log| has_content(&log))
         && !database.metadata().is_ok_and(|database| has_content(&database));
-    // SQLite creates the index after the log, and removes it before.
-    let index = with_suffix(&database, "-shm");
-    let is_log_missing = file.as_ref().is_some_and(has_content) && index.exists() && !log.exists() && index.exists();
-    let index = index.display();
     let path = path.display();
     let log = log.display();
     if is_mount_point(&database) {
@@ -79,10 +86,6 @@ pub(crate) fn separation(path: &Path) -> Option<String> {
     } else if is_log_alone {
         Some(format!(
             "{log} is left without its database; put {path} back, or delete all files that start with its name"
-        ))
-    } else if is_log_missing {
-        Some(format!(
-            "{log} was removed after a crash; if {path} is a backup, delete {index}, and otherwise put the log back"
         ))
     } else {
         None

@@ -151,6 +151,10 @@ pub(crate) fn has_log(connection: &Connection) -> rusqlite::Result<bool> {
     Ok(column::<String>(connection, "PRAGMA journal_mode")? == ["wal"])
 }
 
+pub(super) fn has_table(connection: &Connection, name: &str) -> rusqlite::Result<bool> {
+    connection.prepare("SELECT 1 FROM pragma_table_info(?1)")?.exists([name])
+}
+
 /// Adds the causes that SQLite does not name.
 pub(crate) fn open_error(path: &Path, error: &rusqlite::Error) -> StoreError {
     // The index of the log has no space. Within a commit, that error has an unknown effect.

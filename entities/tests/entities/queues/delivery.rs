@@ -6,7 +6,7 @@ use distribute::Message;
 use distribute::trace::TraceId;
 use distribute_entities::queue::Cause;
 use distribute_entities::store::{Fault, StoreOperation};
-use distribute_entities::{Job, JobError, Queue, Queues};
+use distribute_entities::{Job, JobError, Queue, QueueError, Queues};
 use kit::{ip, millis, secs, until, within};
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
@@ -213,7 +213,8 @@ async fn repeated_id_is_stored_once_also_after_a_crash() {
         Member::host(&cluster, 2).await
     };
     let (first, concurrent, _host) = tokio::join!(send("k", 1), send("k", 1), crash);
-    assert_eq!([first, concurrent, send("k", 2).await, send("other", 3).await], [const { Ok(()) }; 4]);
+    assert_eq!([first, concurrent, send("other", 3).await], [const { Ok(()) }; 3]);
+    assert_eq!(send("k", 2).await, Err(QueueError::IdTaken));
     let mut values = Inbox::of(&queues.consumer(NUMBERS, "a")).rest().await;
     values.sort();
     assert_eq!(values, [1, 3]);

@@ -64,6 +64,7 @@ async fn repeated_id_suppresses_only_messages_of_the_same_guest() {
         for _ in 0..2 {
             Queues::new(sender).send(SALES, "shared", &number).id("same").await.unwrap();
         }
+        assert_eq!(Queues::new(sender).send(SALES, "shared", &9).id("same").await, Err(QueueError::IdTaken));
         assert_eq!(within(secs(30), jobs.recv()).await.unwrap().1, number);
     }
 }

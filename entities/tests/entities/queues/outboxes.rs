@@ -3,7 +3,7 @@
 use std::assert_matches;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
 use distribute::error::CallError;
 use distribute::{Bytes, Message};
@@ -36,10 +36,6 @@ impl Sender {
         self.count += 1;
         context.send(NUMBERS, "k", &self.count);
         self.count
-    }
-
-    pub(super) fn remind(&self, context: &EntityContext, number: u64, delay: Duration) {
-        context.send_after(delay, NUMBERS, "k", &number);
     }
 
     fn add(&mut self, number: u64) -> u64 {

@@ -64,6 +64,17 @@ impl Window {
         self.backlog.unread_from(position)
     }
 
+    /// Returns whether a message has neither an outcome that ends it, nor was discarded. Without its key, a cancelled message may
+    /// count as unfinished until it is read.
+    pub(in crate::queue) fn is_unfinished(&self, key: Option<&Key>, position: Position) -> bool {
+        match self.backlog.get(position) {
+            Some(_) => self.places.of(position) != Place::Acknowledged,
+            None => {
+                self.backlog.is_unloaded(position) && !key.is_some_and(|key| self.backlog.is_cancelled(key, position))
+            }
+        }
+    }
+
     /// Discards the saved `backlog`, and returns the number of its unfinished messages. `end` is that of the log.
     pub(in crate::queue) fn purge(&mut self, backlog: Amount, end: Position) -> u64 {
         let read: u64 = self.backlog.keys().iter().map(|key| self.discard_read(key)).sum();

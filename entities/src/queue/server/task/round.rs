@@ -9,7 +9,7 @@ use crate::error::StoreError;
 use crate::protocol::Rejection;
 use crate::queue::TARGET;
 use crate::queue::clock::system_time;
-use crate::queue::protocol::{Command, Failure, Reply};
+use crate::queue::protocol::{Command, DiscardStep, Discarded, Failure, Reply};
 use crate::queue::section::Draft;
 use crate::shards::SaveFailure;
 
@@ -76,7 +76,21 @@ impl Task {
     /// Returns false if the store has refused the save, and then adds the inputs to `refused`.
     async fn round(&mut self, round: Round, refused: &mut Refused) -> Result<bool, Outdated> {
         let may_read = round != Round::Last && self.now() >= self.times.reads_from;
-        let mut replies = self.apply_discards().await;
+        let discards = match round {
+            Round::Ordinary | Round::Last => {
+                self.extend_index_for_inputs().await;
+                std::mem::take(&mut self.discards)
+            }
+            Round::OnlyState => Vec::new(),
+            Round::Reserve => {
+                let is_discard =
+                    |input: &Input| matches!(input.command.upgrade().as_deref(), Some(Command::Discard(_)));
+                let (discards, others): (Refused, _) = refused.drain(..).partition(|(input, _)| is_discard(input));
+                *refused = others;
+                discards.into_iter().map(|(input, _)| input).collect()
+            }
+        };
+        let discards = self.begin_discards(discards).await;
         let mut read = if may_read { self.fill_windows().await } else { Ok(()) };
         self.shared.check_workers(&self.server.reach);
         self.follow_clock();
@@ -89,6 +103,7 @@ impl Task {
         if may_read && (adds_records || round == Round::Reserve && draft.state.obsolete.is_empty()) {
             read = read.and(self.release_delayed(&mut draft).await);
         }
+        let mut replies = self.end_discards(discards, &mut draft).await;
         for _ in 0..MAX_COMMANDS {
             let input = match round {
                 _ if !draft.has_room() => None,
@@ -133,20 +148,55 @@ impl Task {
             Ok(Applied::AfterSave(reply)) => return Some((input, reply)),
             Ok(Applied::Now(reply)) => _ = input.reply.send(Ok(reply)),
             Ok(Applied::BeforeNextDraft) => self.discards.push(input),
+            Ok(Applied::AfterIndex) => self.awaiting_index.push(input),
             Err(failure) => _ = input.reply.send(Err(failure)),
         }
         None
     }
 
-    async fn apply_discards(&mut self) -> Vec<(Input, Reply)> {
-        let mut replies = Vec::new();
-        for input in std::mem::take(&mut self.discards) {
+    async fn extend_index_for_inputs(&mut self) {
+        let inputs = std::mem::take(&mut self.awaiting_index);
+        if inputs.is_empty() {
+            return;
+        }
+        let result = self.extend_index().await;
+        for input in inputs.into_iter().rev() {
+            match &result {
+                Ok(()) => self.first_inputs.push_front(input),
+                Err(error) => _ = input.reply.send(Err(Failure::of_store(error.clone()))),
+            }
+        }
+    }
+
+    /// Discards the backlogs. Returns each input that continues, and whether its backlog is empty.
+    async fn begin_discards(&mut self, inputs: Vec<Input>) -> Vec<(Input, bool)> {
+        let mut begun = Vec::new();
+        for mut input in inputs {
             let command = input.command.upgrade();
             let Some(Command::Discard(discard)) = command.as_deref() else { continue };
-            match self.discard_backlog(discard).await {
-                Ok(discarded) => {
-                    self.log_discarded(discard, discarded.count);
-                    replies.push((input, Reply::Discarded(discarded)));
+            if !self.with(|section, _| section.is_indexed_for(discard.key.as_ref())) {
+                self.awaiting_index.push(input);
+                continue;
+            }
+            match self.discard_backlog(discard, &mut input.discarded).await {
+                Ok(is_empty) => begun.push((input, is_empty)),
+                Err(failure) => _ = input.reply.send(Err(failure)),
+            }
+        }
+        begun
+    }
+
+    async fn end_discards(&self, begun: Vec<(Input, bool)>, draft: &mut Draft) -> Vec<(Input, Reply)> {
+        let mut replies = Vec::new();
+        for (input, is_backlog_empty) in begun {
+            let command = input.command.upgrade();
+            let Some(Command::Discard(discard)) = command.as_deref() else { continue };
+            let mut count = input.discarded;
+            match self.discard_delayed(discard, draft, &mut count).await {
+                Ok(is_empty) => {
+                    self.log_discarded(discard, count);
+                    let next = (!is_backlog_empty || !is_empty).then_some(DiscardStep::Start);
+                    replies.push((input, Reply::Discarded(Discarded { count, next })));
                 }
                 Err(failure) => _ = input.reply.send(Err(failure)),
             }

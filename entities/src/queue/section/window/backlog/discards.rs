@@ -30,7 +30,7 @@ impl Backlog {
         self.cancelled_below.clone_from(cancelled_below);
     }
 
-    pub(super) fn is_cancelled(&self, key: &Key, position: Position) -> bool {
+    pub(in crate::queue::section::window) fn is_cancelled(&self, key: &Key, position: Position) -> bool {
         self.cancelled_below.get(key).is_some_and(|end| position < *end)
     }
 

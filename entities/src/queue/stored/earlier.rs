@@ -1,15 +1,18 @@
-//! Version 1 of the stored types that have changed. Releases before 0.1.5 write it.
+//! The earlier versions of the stored types that have changed.
 
 use std::collections::BTreeMap;
 
 use distribute::Message;
 use serde::{Deserialize, Serialize};
 
-use super::{Cause, ConsumerId, IdState, Item, Log, Millis, Offsets, Position, Progress, Unclaimed};
+use super::{
+    Cause, ConsumerId, IdNotes, IdState, Item, Log, MessageId, Millis, Offsets, Position, Progress, Unclaimed,
+};
 
+/// Releases before 0.1.5 write it.
 #[derive(Serialize, Deserialize, Message)]
 #[message(tag = "section")]
-pub(super) struct State {
+struct State {
     saves: u64,
     time: Millis,
     max_size: u64,
@@ -22,7 +25,42 @@ pub(super) struct State {
     obsolete: Vec<String>,
 }
 
-impl From<State> for super::State {
+#[derive(Serialize, Deserialize, Message)]
+#[message(tag = "section", version = 2, readable_since = 1, previous = State)]
+pub(super) struct SecondState {
+    saves: u64,
+    time: Millis,
+    max_size: u64,
+    retention: Millis,
+    log: Log,
+    consumers: BTreeMap<String, Progress>,
+    next_consumer: ConsumerId,
+    unclaimed: Unclaimed,
+    ids: IdState,
+    obsolete: Vec<String>,
+    offsets: Offsets,
+}
+
+impl From<SecondState> for super::State {
+    fn from(state: SecondState) -> Self {
+        Self {
+            saves: state.saves,
+            time: state.time,
+            max_size: state.max_size,
+            retention: state.retention,
+            log: state.log,
+            consumers: state.consumers,
+            next_consumer: state.next_consumer,
+            unclaimed: state.unclaimed,
+            ids: state.ids,
+            obsolete: state.obsolete,
+            offsets: state.offsets,
+            id_notes: IdNotes::default(),
+        }
+    }
+}
+
+impl From<State> for SecondState {
     fn from(state: State) -> Self {
         let State { saves, time, max_size, retention, log, consumers, next_consumer, unclaimed, ids, obsolete } = state;
         let offsets = Offsets::default();
@@ -30,6 +68,20 @@ impl From<State> for super::State {
     }
 }
 
+#[derive(Serialize, Deserialize, Message)]
+#[message(tag = "ids")]
+pub(super) struct IdPage {
+    number: u64,
+    ids: Vec<MessageId>,
+}
+
+impl From<IdPage> for super::IdPage {
+    fn from(IdPage { number, ids }: IdPage) -> Self {
+        Self { number, ids, fingerprints: Vec::new() }
+    }
+}
+
+/// Releases before 0.1.5 write it.
 #[derive(Serialize, Deserialize, Message)]
 #[message(tag = "dead")]
 pub(super) struct Dead {
