@@ -158,7 +158,8 @@ fn percent_encode(name: &str) -> String {
 fn subject(name: &str, organization: &str) -> DistinguishedName {
     let mut subject = DistinguishedName::new();
     subject.push(DnType::OrganizationName, organization);
-    subject.push(DnType::CommonName, name);
+    // The limit of RFC 5280.
+    subject.push(DnType::CommonName, name.chars().take(64).collect::<String>());
     subject
 }
 

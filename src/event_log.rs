@@ -359,7 +359,7 @@ impl EventLog {
     /// Logs that a peer is disconnected because it is no longer trusted.
     pub(crate) fn untrusted_disconnect(&self, peer: &impl Display, error: &AuthError) {
         count(&self.forced_disconnects);
-        tracing::warn!(target: target::SESSION, %peer, cause = "no longer trusted", %error, "disconnecting peer");
+        tracing::warn!(target: target::SESSION, %peer, cause = "no longer trusted", error = error.to_string(), "disconnecting peer");
         self.remember(true, "disconnecting peer", peer, &format_args!("no longer trusted: {error}"));
     }
 
@@ -395,24 +395,25 @@ impl EventLog {
 
     pub(crate) fn connection_rejected(&self, address: &impl Display, reason: &impl Display) {
         count(&self.connections_rejected);
-        if warn_limited!(self.connections, target: target::CONNECTION, %address, %reason, "connection rejected") {
+        if warn_limited!(self.connections, target: target::CONNECTION, %address, reason = reason.to_string(), "connection rejected")
+        {
             self.remember(true, "connection rejected", address, reason);
         }
     }
 
     /// Logged at debug level only: no peer is at fault, or the reason is logged elsewhere.
     pub(crate) fn setup_failed(address: &impl Display, reason: &impl Display) {
-        tracing::debug!(target: target::CONNECTION, %address, %reason, "connection setup failed");
+        tracing::debug!(target: target::CONNECTION, %address, reason = reason.to_string(), "connection setup failed");
     }
 
     pub(crate) fn dial_failed(&self, peer: &impl Display, error: &impl Display) {
         count(&self.dials_failed);
-        tracing::debug!(target: target::CONNECTION, %peer, %error, "dial failed");
+        tracing::debug!(target: target::CONNECTION, %peer, error = error.to_string(), "dial failed");
         self.remember_once(&self.dials, false, "dial failed", peer, error);
     }
 
     pub(crate) fn no_direct_path(&self, peer: &impl Display, error: &impl Display) {
-        if warn_limited!(self.paths, target: target::CONNECTION, %peer, %error, "no direct path") {
+        if warn_limited!(self.paths, target: target::CONNECTION, %peer, error = error.to_string(), "no direct path") {
             self.remember(true, "no direct path", peer, error);
         }
     }
@@ -430,7 +431,7 @@ impl EventLog {
     #[cfg(feature = "tunnel")]
     pub(crate) fn tunnel_failed(&self, error: &crate::error::ConnectError) {
         let error = error.with_cause();
-        tracing::warn!(target: target::CONNECTION, %error, "cannot open tunnel");
+        tracing::warn!(target: target::CONNECTION, error = error.to_string(), "cannot open tunnel");
         self.remember(true, "cannot open tunnel", &"", &error);
     }
 
@@ -460,7 +461,7 @@ impl EventLog {
     pub(crate) fn path_failed(&self, peer: &NodeId, error: &crate::error::ConnectError) {
         let error = error.with_cause();
         let hint = "allow UDP between the two hosts, in firewalls, security groups and routes";
-        tracing::warn!(target: target::CONNECTION, %peer, %error, hint, "member reachable only through a relay");
+        tracing::warn!(target: target::CONNECTION, %peer, error = error.to_string(), hint, "member reachable only through a relay");
         self.remember(true, "member reachable only through a relay", peer, &error);
     }
 

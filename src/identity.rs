@@ -13,6 +13,7 @@
 
 mod allowed;
 mod cookie;
+pub(crate) mod files;
 #[cfg(feature = "guests")]
 pub(crate) mod guest;
 mod keys;
@@ -23,14 +24,14 @@ use std::fmt;
 use std::path::Path;
 
 pub use self::allowed::{AllowList, KeyFingerprint, MAX_ALLOW_LIST_LEN};
-pub use self::cookie::decode_text;
 pub use self::cookie::{Cookie, MAX_COOKIE_LEN, MIN_PASSPHRASE_LEN};
-pub(crate) use self::cookie::{access_of_others, contains_generated};
+pub(crate) use self::cookie::{allows_passphrase, contains_generated};
+pub use self::cookie::{decode_text, read_cookie};
 #[cfg(feature = "guests")]
 pub(crate) use self::keys::guest_seed;
 pub(crate) use self::keys::{ClusterKeys, HandshakeRole, HelloKey, ProofInput, ResetKey, certificate_name};
-pub use self::pem::CertificateNames;
-pub(crate) use self::pem::{CertificateFault, MAX_CERTIFICATES, MAX_PEM, MAX_REVOCATIONS, Pem, PemText};
+pub(crate) use self::pem::{CertificateFault, MAX_CERTIFICATES, MAX_PEM, Pem, PemText};
+pub use self::pem::{CertificateNames, MAX_REVOCATIONS};
 use zeroize::Zeroizing;
 
 use crate::error::IdentityError;
@@ -190,9 +191,11 @@ impl Identity {
     ///
     /// # Revoking a node
     /// Issue a new list with your PKI. On every other node, replace this file, or append the list to the file of
-    /// authorities. Then call [`Trust::reload_files`](crate::trust::Trust::reload_files) there, which ends the sessions
-    /// with the revoked node. Only a node from [`Node::from_env`](crate::Node::from_env) watches its files. Nodes do not send
-    /// lists to each other.
+    /// authorities. A node reads this file every second, and then ends its sessions with the revoked node. For the file of
+    /// authorities, call [`Trust::reload_files`](crate::trust::Trust::reload_files). Nodes do not send lists to each other.
+    ///
+    /// A damaged or missing file changes nothing, and the health has [`Stalled`](crate::membership::HealthIssue::Stalled) until it is
+    /// repaired. If an older list returns, the node keeps all its revocations until it restarts.
     ///
     /// If you revoke an intermediate authority, all of its nodes are rejected. That holds even if the file of
     /// authorities contains it beside its issuer.

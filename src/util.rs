@@ -11,4 +11,5 @@ pub(crate) mod random;
 pub(crate) mod recorders;
 pub(crate) mod sync;
 pub(crate) mod tasks;
+pub(crate) mod text;
 pub(crate) mod trees;

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
-use distribute::__companion::{Setting, Settings};
+use distribute::__companion::{Setting, Settings, read_cookie};
 use distribute::error::{AuthError, ConnectError, IdentityError, ParseError};
 use distribute::guest::GuestCredential;
 use distribute::node::NodeBuilder;
@@ -52,6 +52,9 @@ pub(crate) struct Access {
     /// Without this option, the tool rejects such files on Unix.
     #[arg(long, global = true)]
     shared_secrets: bool,
+    /// Accepts a passphrase in place of a generated cookie. [env: DISTRIBUTE_ALLOW_PASSPHRASE]
+    #[arg(long, global = true)]
+    allow_passphrase: bool,
     /// Name of the cluster. [env: DISTRIBUTE_CLUSTER]
     #[arg(long, global = true, default_value = "default")]
     pub(crate) cluster: String,
@@ -134,7 +137,7 @@ impl Access {
     }
 
     pub(crate) fn load_cookie(&self, file: &Path) -> Result<Cookie, IdentityError> {
-        if self.shared_secrets { Cookie::load_shared(file) } else { Cookie::load(file) }
+        read_cookie(file, self.shared_secrets, self.allow_passphrase)
     }
 
     pub(crate) fn load_credential(&self, file: &Path) -> Result<GuestCredential, IdentityError> {

@@ -8,7 +8,9 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use clap::{Args, Subcommand};
-use distribute::__companion::{Readers, Setting, Settings, decode_text, replace_file};
+use distribute::__companion::{
+    MAX_NODE_FILE, Readers, Setting, Settings, decode_text, read_file, replace_file, shell_word,
+};
 use distribute::NodeName;
 use serde_json::json;
 
@@ -92,8 +94,9 @@ impl AuthorityCommand {
             "Created an authority for the cluster `{}` in {shown}. It does not expire.\n\
              Its owner can pose as any node, so keep it off the machines of the nodes.\n\
              Back it up after each change, because it can revoke only the certificates that it knows.\n\
-             Next: distribute node new NAME@HOST --authority {shown} --out FILE",
-            access.cluster
+             Next: distribute node new NAME@HOST --authority {} --out FILE",
+            access.cluster,
+            shell_word(&directory)
         );
         output.report(&json!({ "directory": directory.to_string_lossy(), "cluster": access.cluster }), &text)
     }
@@ -127,24 +130,37 @@ fn renew(file: &Path, directory: &Path, lifetime: Duration, output: &Output) -> 
         .check_renewable(old_certificate, &name)
         .map_err(|reason| Failure::Failed(FAILED, format!("{}: {reason}", file.display())))?;
 
-    let bytes = std::fs::read(file).map_err(|error| file_failure(file, &error))?;
+    let bytes = read_file(file, MAX_NODE_FILE).map_err(|error| file_failure(file, &error))?.bytes;
     let text = decode_text(&bytes).ok_or_else(|| Failure::Failed(FAILED, format!("{} has changed", file.display())))?;
     let credentials = authority.issue(&name, &cluster, lifetime)?;
     let mut text = text.replace(old_certificate, &credentials.certificate).replace(old_key, &credentials.key);
     // The file may have a list of another origin, whose entries must stay.
-    if let Some(old_list) =
-        settings.text(Setting::CrlBase64).map_err(invalid)?.filter(|list| authority.has_signed_list(list))
-    {
-        text = text.replace(old_list, &credentials.list);
+    let old_list = settings.text(Setting::CrlBase64).map_err(invalid)?.filter(|list| authority.has_signed_list(list));
+    if let Some((old_list, list)) = old_list.zip(credentials.list.as_ref()) {
+        text = text.replace(old_list, list);
+    }
+    if text.len() as u64 > MAX_NODE_FILE {
+        let reason = format!(
+            "{} would have more than {MAX_NODE_FILE} bytes; `distribute node new` writes a new file",
+            file.display()
+        );
+        return Err(Failure::Failed(FAILED, reason));
     }
     replace(file, &text, Readers::Owner)?;
-    let text = format!(
+    let mut text = format!(
         "Renewed {}. The certificate of {name} now expires on {}.\n\
          Copy it over the file of that node, which needs no restart.",
         file.display(),
         date(credentials.expires)
     );
+    if credentials.list.is_none() {
+        text += &list_advice(directory);
+    }
     output.report(&json!({ "name": name, "file": file.to_string_lossy(), "expires": time(credentials.expires) }), &text)
+}
+
+fn list_advice(directory: &Path) -> String {
+    format!("\nThe revocations do not fit into it, so copy {} beside it.", directory.join(LIST_FILE).display())
 }
 
 fn revoke(holder: &str, directory: &Path, output: &Output) -> Result<(), Failure> {

@@ -1,5 +1,7 @@
 //! Errors of stores and of hosts.
 
+use distribute::__companion::encoder_cause;
+use distribute::error::CodecError;
 use distribute::error::{OtherError, Retryable};
 use distribute::{Effect, Message, NodeName};
 use serde::{Deserialize, Serialize};
@@ -106,8 +108,8 @@ pub enum TransferError {
     /// The store of an import already has keys or hosts of the kind, or another import has started.
     #[error("an import needs an unused kind, but {0}")]
     InUse(&'static str),
-    /// The kind of an export has records, and a host has run meanwhile. States and records might not belong together.
-    #[error("kind {0:?} has messages of queues, so its hosts must stop for an export")]
+    /// A host of the kind has run during an export. The states might not belong together.
+    #[error("kind {0:?} has a running host; stop its hosts, or export a backup")]
     HostsRunning(String),
 }
 
@@ -156,5 +158,16 @@ pub(crate) fn explain(error: &dyn std::error::Error) -> String {
     match error.source() {
         Some(cause) => format!("{error}: {}", explain(cause)),
         None => error.to_string(),
+    }
+}
+
+/// Describes why a stored value cannot be decoded. The text of the type's own code is left out, because it may quote the value.
+pub(crate) fn decoder_error(error: &CodecError) -> String {
+    match error {
+        CodecError::Malformed(_) => {
+            "malformed: it is damaged, or the code of its type rejects it, as `try_from` can".to_owned()
+        }
+        CodecError::Encode(_) => encoder_cause(error),
+        error => error.to_string(),
     }
 }

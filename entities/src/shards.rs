@@ -205,7 +205,7 @@ impl Shards {
             self.count(|counters| counters.store_errors += 1);
             lock(&self.report).store_error = Some((self.clock.now(), error.clone()));
             if self.store_warnings.allows(self.clock.now()) {
-                tracing::warn!(target: TARGET, kind = self.kind.name, %error, "store operation failed");
+                tracing::warn!(target: TARGET, kind = self.kind.name, error = error.to_string(), "store operation failed");
                 self.remember("store operation failed", None, error);
             }
         }

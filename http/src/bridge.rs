@@ -43,10 +43,9 @@ const DOCUMENT: &str = "openapi.json";
 ///
 /// # Rules
 ///
-/// A request gets status 400 if it breaks a range, a length or a pattern of its schema, such as
-/// `#[schemars(range(min = 1))]`. Adding a route logs the warning `bridge does not enforce a rule of a request` for each other
-/// rule, such as `email`. The schema lacks the aliases of a field, so a value under an alias is not checked. In a
-/// pattern, `\w` and `\d` match only ASCII.
+/// A request gets status 400 if it breaks a range, a length or a pattern of its schema, such as `#[schemars(range(min = 1))]`, or
+/// the format of a URL or an IP address. In a pattern, `\w` and `\d` match only ASCII. A rule also applies under each alias of its
+/// field. Under the alias of a variant, the rules of all variants with the same structure apply.
 ///
 /// The tag of an enum must be a string. A request with a tagged enum must not have a list in place of an object.
 ///
@@ -80,7 +79,8 @@ const DOCUMENT: &str = "openapi.json";
 ///
 /// # Panics
 /// Adding a route panics if its name is taken or invalid. A name starts with an ASCII letter, and continues with
-/// letters, digits, `_`, `-`, `.` and `/`.
+/// letters, digits, `_`, `-`, `.` and `/`. It also panics if the request has a rule that the bridge cannot check, such as `email` or
+/// a pattern with lookaround.
 #[must_use = "a bridge does nothing until its router is served"]
 pub struct Bridge<U> {
     shared: Shared<U>,
@@ -156,8 +156,8 @@ impl<U: Clone + PartialEq + Send + 'static> Bridge<U> {
 
     /// Adds a route that responds with the value of its handler.
     ///
-    /// If the value is a `Result`, use [`try_call`](Self::try_call). This method would send `{"Err": ..}` with status
-    /// 200.
+    /// # Panics
+    /// Panics if the value is a `Result`, whose `Err` would get status 200. That needs [`try_call`](Self::try_call).
     #[track_caller]
     pub fn call<H, R, F, T>(self, name: &str, handler: H) -> Self
     where
@@ -166,6 +166,11 @@ impl<U: Clone + PartialEq + Send + 'static> Bridge<U> {
         F: Future<Output = Result<T, Failure>> + Send + 'static,
         T: Serialize + JsonSchema + 'static,
     {
+        let is_result = T::schema_id().trim_start_matches("Option<").starts_with("Result<");
+        assert!(
+            !is_result,
+            "the value of the route {name:?} is a `Result`; add it with `try_call`, which gives an `Err` status 422"
+        );
         let output = Output::Value(SchemaGenerator::subschema_for::<T>);
         let signature = Signature::new::<R>(name, output);
         let handler = erase(&signature, handler, |value| respond(StatusCode::OK, &value));
@@ -321,6 +326,7 @@ fn is_valid_name(name: &str) -> bool {
 }
 
 /// Puts a handler between the decoding of its request and the encoding of its value.
+#[track_caller]
 fn erase<U, H, R, F, T, O>(signature: &Signature, handler: H, finish: fn(T) -> Result<O, Failure>) -> Handler<U, O>
 where
     H: FnOnce(U, R) -> F + Clone + Send + Sync + 'static,
@@ -329,7 +335,7 @@ where
     T: 'static,
     O: 'static,
 {
-    let rules = Rules::of(signature);
+    let rules = Rules::of::<R>(signature);
     Box::new(move |user, body| {
         let work = decode(&body, rules.as_ref()).map(|request| handler.clone()(user, request));
         async move { finish(work?.await?) }.boxed()

@@ -3,6 +3,7 @@
 //! serde alone decides on the structure of a request. A complete validator would reject forms that the schema omits and that
 //! the type accepts, such as the aliases of a field.
 
+mod aliases;
 mod check;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,29 +12,30 @@ use regex_lite::Regex;
 use schemars::Schema;
 use schemars::generate::SchemaSettings;
 use schemars::transform::{RecursiveTransform, Transform};
+use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 
-use self::check::{BOUNDS, Check, TooComplex, Violation, tag_fields};
+use self::aliases::{Reader, TooComplex, reader};
+use self::check::{BOUNDS, Check, FORMATS, Violation, tag_fields};
+use crate::Failure;
 use crate::failure::invalid;
 use crate::openapi::Signature;
-use crate::{Failure, TARGET};
 
 const SIZES: [&str; 6] = ["minLength", "maxLength", "minItems", "maxItems", "minProperties", "maxProperties"];
 
 const UNCHECKED: [&str; 7] =
     ["multipleOf", "not", "if", "dependentRequired", "dependentSchemas", "minContains", "maxContains"];
 
-/// The formats that attributes of schemars can put on a plain text.
-const UNCHECKED_FORMATS: [&str; 2] = ["email", "uri"];
-
 pub(crate) struct Rules {
     root: Value,
     patterns: BTreeMap<String, Regex>,
+    read: Reader,
 }
 
 impl Rules {
-    /// Returns `None` if the request has no rules. Warns of each rule that is not checked.
-    pub(crate) fn of(route: &Signature) -> Option<Self> {
+    /// Returns `None` if the request has no rules. Panics if it has one that cannot be checked.
+    #[track_caller]
+    pub(crate) fn of<R: DeserializeOwned>(route: &Signature) -> Option<Self> {
         let mut generator = SchemaSettings::draft2020_12().for_deserialize().into_generator();
         let mut root = (route.request)(&mut generator);
         let definitions = generator.take_definitions(false);
@@ -54,17 +56,21 @@ impl Rules {
             }
         };
         RecursiveTransform(examine).transform(&mut root);
-        for rule in unchecked {
-            tracing::warn!(target: TARGET, route = route.name, rule, "bridge does not enforce a rule of a request");
-        }
-        has_rules.then(|| Self { root: root.to_value(), patterns })
+        assert!(
+            unchecked.is_empty(),
+            "the request of the route {:?} has rules that the bridge cannot check: {}; use a range, a length or a pattern without \
+             lookaround, or remove the rule and check the value with `#[serde(try_from)]`",
+            route.name,
+            Vec::from_iter(unchecked).join(", ")
+        );
+        has_rules.then(|| Self { root: root.to_value(), patterns, read: reader::<R>() })
     }
 
     /// Checks a body that serde has accepted.
     pub(crate) fn check(&self, body: &[u8]) -> Result<(), Failure> {
         let value = serde_json::from_slice::<Value>(body).map_err(|error| invalid("JSON", &error.to_string()))?;
-        let outcome = Check::new(self, body.len()).visit(&self.root, &value);
-        let outcome = outcome.map_err(|TooComplex| Failure::invalid("the request is nested too deeply"))?;
+        let too_complex = |TooComplex| Failure::invalid("the request is nested too deeply, or has too many aliases");
+        let outcome = Check::new(self, body.len()).run(&value).map_err(too_complex)?;
         let Some(Violation { path, expected }) = outcome.violation else { return Ok(()) };
         let path: String = path.into_iter().rev().collect();
         let place = if path.is_empty() { "the request" } else { path.trim_start_matches('.') };
@@ -92,7 +98,8 @@ fn has_rule(schema: &Map<String, Value>) -> bool {
         _ => false,
     };
     let is_rule = |(keyword, value): (&String, &Value)| match keyword.as_str() {
-        "pattern" | "uniqueItems" | "contains" => true,
+        "pattern" | "uniqueItems" | "contains" | "patternProperties" | "propertyNames" => true,
+        "format" => FORMATS.iter().any(|(name, _)| *name == format),
         keyword if BOUNDS.iter().any(|(bound, ..)| *bound == keyword) => !is_range_of_type(keyword, value),
         keyword => SIZES.contains(&keyword),
     };
@@ -101,7 +108,7 @@ fn has_rule(schema: &Map<String, Value>) -> bool {
 
 fn unchecked_rules(schema: &Map<String, Value>) -> impl Iterator<Item = String> {
     let is_unchecked = |keyword: &str, value: &Value| match keyword {
-        "format" => UNCHECKED_FORMATS.iter().any(|format| value == format),
+        "format" => value == "email",
         // This is the schema of a `NonZero`, which serde checks.
         "not" if value["const"] == 0 => false,
         _ => UNCHECKED.contains(&keyword),

@@ -144,7 +144,9 @@ async fn close(listener: TcpListener) -> impl Iterator<Item = (TcpStream, Socket
     #[cfg(target_os = "linux")]
     match ignore_new_clients(&listener) {
         Ok(()) => tokio::time::sleep(HANDSHAKE_TIME).await,
-        Err(error) => tracing::debug!(target: crate::TARGET, %error, "cannot close the queue of the listener"),
+        Err(error) => {
+            tracing::debug!(target: crate::TARGET, error = error.to_string(), "cannot close the queue of the listener")
+        }
     }
     // tokio may not know yet that a connection waits.
     let listener = listener.into_std().ok();
@@ -189,6 +191,6 @@ fn raise_file_limit() {
     let wanted = limit.maximum.unwrap_or(FILES).min(FILES);
     limit.current = limit.current.map(|current| current.max(wanted));
     if let Err(error) = setrlimit(Resource::Nofile, limit) {
-        tracing::warn!(target: crate::TARGET, %error, "cannot raise the limit of open files");
+        tracing::warn!(target: crate::TARGET, error = error.to_string(), "cannot raise the limit of open files");
     }
 }

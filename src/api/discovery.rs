@@ -352,9 +352,9 @@ impl Search {
         while let Some(result) = queries.join_next().await {
             match result {
                 Ok(Ok(Ok(seeds))) => found.extend(seeds),
-                Ok(Ok(Err(error))) => tracing::warn!(%error, "discovery failed"),
+                Ok(Ok(Err(error))) => tracing::warn!(error = error.to_string(), "discovery failed"),
                 Ok(Err(_)) => tracing::warn!("discovery timed out"),
-                Err(error) => tracing::warn!(%error, "discovery panicked"),
+                Err(error) => tracing::warn!(error = error.to_string(), "discovery panicked"),
             }
         }
         let (mut seeds, unresolved) = self.resolve(found).await;
@@ -576,7 +576,7 @@ fn no_address(host: &str) -> ConnectError {
 }
 
 fn seed_failed(joins: &Joins, seed: &Seed, error: ConnectError) {
-    tracing::info!(target: target::NODE, seed = ?seed, error = %error.with_cause(), "seed not reachable");
+    tracing::info!(target: target::NODE, seed = ?seed, error = error.with_cause(), "seed not reachable");
     joins.set_result(seed, JoinResult::Failed(error));
 }
 

@@ -474,7 +474,7 @@ impl HelloExchange<'_> {
                         && trust != self.trust
                         && let Err(error) = self.connection.recheck(&self.shared.tls, &self.shared.cluster, id.name())
                     {
-                        tracing::debug!(peer = %id.name(), %error, "peer no longer trusted");
+                        tracing::debug!(peer = %id.name(), error = error.to_string(), "peer no longer trusted");
                         decision = Err(CloseCode::TRUST_CHANGED.into());
                     }
                     let counters = decision.as_ref().copied().unwrap_or_default();

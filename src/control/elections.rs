@@ -238,7 +238,7 @@ impl NodeTask {
             let written = votes.store(&election, &vote);
             match &written {
                 Err(error) if !had_failed => {
-                    tracing::error!(target: target::ELECTION, %election, %error, "cannot write vote; node does not vote");
+                    tracing::error!(target: target::ELECTION, %election, error = error.to_string(), "cannot write vote; node does not vote");
                 }
                 Ok(()) if had_failed => {
                     tracing::info!(target: target::ELECTION, %election, "vote written; node votes again")

@@ -195,7 +195,7 @@ impl NodeTask {
                 Ok(())
             }
             Err(error) => {
-                tracing::debug!(target: target::CONNECTION, %relay, %error, "no connection to relay");
+                tracing::debug!(target: target::CONNECTION, %relay, error = error.to_string(), "no connection to relay");
                 socket.remove_relay(relay);
                 Err(error)
             }

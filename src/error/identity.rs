@@ -3,6 +3,8 @@
 use std::io;
 use std::path::PathBuf;
 
+use crate::util::text::shell_word;
+
 /// A cookie, a certificate or an access list cannot be used or changed. Nothing was changed, so the effect is always
 /// [`Effect::NotDone`](crate::Effect::NotDone). The error never contains secrets.
 #[derive(Debug, thiserror::Error)]
@@ -26,9 +28,10 @@ pub enum IdentityError {
     },
     /// Users other than the owner can access the file. Its content was not used.
     #[error(
-        "{0} is accessible to other users (mode {mode:o}); run `chmod 600 {0}`, or for a secret with a fixed mode use \
+        "{0} is accessible to other users (mode {mode:o}); run `chmod 600 {1}`, or for a secret with a fixed mode use \
          `load_shared`, `Identity::from_pem_shared` or the tool's --shared-secrets",
-        path.display()
+        path.display(),
+        shell_word(path)
     )]
     Exposed {
         /// The file.

@@ -5,7 +5,7 @@ mod text;
 use std::ffi::{OsStr, OsString};
 use std::fmt;
 use std::fs::{self, File, OpenOptions};
-use std::io::{self, Read, Write};
+use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
@@ -15,7 +15,7 @@ use sha2::{Digest, Sha256};
 use zeroize::Zeroizing;
 
 pub(crate) use self::text::contains_generated;
-use super::{SecretKey, with_clean_stack};
+use super::{SecretKey, files, with_clean_stack};
 use crate::error::IdentityError;
 use crate::id::ClusterName;
 use crate::util::random::fill_random;
@@ -42,7 +42,8 @@ const MAX_SOURCE_LEN: usize = 16 * 1024;
 ///
 /// Then copy the file to the other hosts, readable only by its owner. Passphrases are supported, but anyone who can
 /// send a packet to a node receives enough data to test guesses offline, about ten thousand per second on one graphics
-/// card. Short and well-known passphrases are therefore rejected.
+/// card. Short and well-known passphrases are therefore rejected. Files and variables may have a passphrase only if the
+/// variable `DISTRIBUTE_ALLOW_PASSPHRASE` is `true`, because a path or a placeholder would otherwise become the secret.
 ///
 /// When a killed node restarts, its peers notice immediately, because the node resets its earlier connections with a
 /// key derived from the cookie. With a passphrase there is no such key, because each packet would allow an eavesdropper
@@ -85,8 +86,22 @@ enum Secret {
 #[derive(Clone, Copy)]
 enum Accept {
     Generated,
+    /// The same, for a file or a variable. The error says how to allow a passphrase.
+    Saved,
     Strong,
     Weak,
+}
+
+impl Accept {
+    fn saved(allows_passphrase: bool) -> Self {
+        if allows_passphrase { Self::Strong } else { Self::Saved }
+    }
+}
+
+/// Returns whether the environment allows a passphrase in a file or a variable.
+pub(crate) fn allows_passphrase() -> bool {
+    let value = std::env::var("DISTRIBUTE_ALLOW_PASSPHRASE").unwrap_or_default();
+    value.trim().trim_matches(['"', '\'']).eq_ignore_ascii_case("true")
 }
 
 impl Cookie {
@@ -116,17 +131,16 @@ impl Cookie {
         }
     }
 
-    /// Loads a generated cookie or a passphrase from a file that only its owner can access.
+    /// Loads a generated cookie from a file that only its owner can access.
     ///
     /// The file is UTF-8, or UTF-16 with a byte order mark. One line break at the end is ignored; see also the
     /// [format](Cookie#format). File modes are checked only on Unix.
     ///
     /// # Errors
     /// Returns [`IdentityError::Read`] if the file cannot be read, [`IdentityError::Exposed`] if other users can access it,
-    /// and [`IdentityError::InvalidCookie`] if it contains no cookie or a weak one.
+    /// and [`IdentityError::InvalidCookie`] if it contains no cookie, or a passphrase that is not [allowed](Cookie).
     pub fn load(path: impl AsRef<Path>) -> Result<Self, IdentityError> {
-        let path = path.as_ref();
-        Self::read(path, |mode| Err(IdentityError::Exposed { path: path.into(), mode }))
+        Self::read(path.as_ref(), false, allows_passphrase())
     }
 
     /// Like [`Cookie::load`], but only logs a warning if other users can access the file.
@@ -136,32 +150,27 @@ impl Cookie {
     /// # Errors
     /// Returns the errors of [`Cookie::load`], except [`IdentityError::Exposed`].
     pub fn load_shared(path: impl AsRef<Path>) -> Result<Self, IdentityError> {
-        let path = path.as_ref();
-        Self::read(path, |mode| {
-            let mode = format_args!("{mode:o}");
-            tracing::warn!(path = %path.display(), %mode, "cookie file is accessible to other users");
-            Ok(())
-        })
+        Self::read(path.as_ref(), true, allows_passphrase())
     }
 
-    /// Reads a generated cookie or a passphrase from an environment variable.
+    /// Reads a generated cookie from an environment variable.
     ///
     /// One line break at the end is ignored. Prefer a file, because child processes inherit the variable and some crash
     /// reporters print it.
     ///
     /// # Errors
-    /// Returns [`IdentityError::NotSet`] if the variable is not set, and [`IdentityError::InvalidCookie`] if it contains no cookie
-    /// or a weak one.
+    /// Returns [`IdentityError::NotSet`] if the variable is not set, and [`IdentityError::InvalidCookie`] if it contains no cookie,
+    /// or a passphrase that is not [allowed](Cookie).
     pub fn from_env(variable: impl AsRef<OsStr>) -> Result<Self, IdentityError> {
         let name = variable.as_ref().to_string_lossy();
         let value = std::env::var_os(&variable).ok_or_else(|| IdentityError::NotSet { variable: name.to_string() })?;
         let value = Zeroizing::new(value.into_encoded_bytes());
-        Self::from_setting(&value, &format!("environment variable {name}"))
+        Self::from_setting(&value, &format!("environment variable {name}"), allows_passphrase())
     }
 
     /// Parses the value of a variable, or of a line in a node file.
-    pub(crate) fn from_setting(value: &[u8], place: &str) -> Result<Self, IdentityError> {
-        Self::from_saved(value, Accept::Strong, place)
+    pub(crate) fn from_setting(value: &[u8], place: &str, allows_passphrase: bool) -> Result<Self, IdentityError> {
+        Self::from_saved(value, Accept::saved(allows_passphrase), place)
     }
 
     /// Parses a generated cookie, for programs that keep it in a secret store.
@@ -278,20 +287,20 @@ impl Cookie {
         }
     }
 
-    /// Reads a file. If other users can access it, `exposed` is called with its mode first.
-    fn read(path: &Path, exposed: impl FnOnce(u32) -> Result<(), IdentityError>) -> Result<Self, IdentityError> {
-        let failed = |source| IdentityError::Read { path: path.into(), source };
-        let file = File::open(path).map_err(failed)?;
-        // Check the mode of the open file, because the path may lead to another file by now.
-        if let Some(mode) = access_of_others(&file).map_err(failed)? {
-            exposed(mode)?;
+    fn read(path: &Path, is_shared: bool, allows_passphrase: bool) -> Result<Self, IdentityError> {
+        let place = format!("cookie file {}", path.display());
+        let content = files::read(path, MAX_SOURCE_LEN as u64).map_err(|source| match source.kind() {
+            io::ErrorKind::FileTooLarge => CookieFault::TooLong.found_in(&place),
+            _ => IdentityError::Read { path: path.into(), source },
+        })?;
+        if let Some(mode) = content.exposed_mode {
+            if !is_shared {
+                return Err(IdentityError::Exposed { path: path.into(), mode });
+            }
+            let mode = format_args!("{mode:o}");
+            tracing::warn!(path = %path.display(), %mode, "cookie file is accessible to other users");
         }
-        // Reserve enough capacity, because growing would leave copies of the secret in memory. The limit includes one
-        // more byte to detect a file that is too long.
-        let limit = MAX_SOURCE_LEN + 1;
-        let mut bytes = Zeroizing::new(Vec::with_capacity(limit + 64));
-        file.take(limit as u64).read_to_end(&mut bytes).map_err(failed)?;
-        Self::from_saved(&bytes, Accept::Strong, &format!("cookie file {}", path.display()))
+        Self::from_saved(&content.bytes, Accept::saved(allows_passphrase), &place)
     }
 
     /// Parses the content of a file, a variable or an entry of a secret store.
@@ -351,6 +360,7 @@ impl Cookie {
         }
         match accept {
             Accept::Generated => return Err(CookieFault::NotGenerated),
+            Accept::Saved => return check_strength(text).and(Err(CookieFault::NotAllowed)),
             Accept::Strong => check_strength(text)?,
             Accept::Weak => {}
         }
@@ -366,6 +376,11 @@ impl Cookie {
             }
         }
     }
+}
+
+/// Loads a cookie with the options of the settings or of the tool.
+pub fn read_cookie(path: &Path, is_shared: bool, allows_passphrase: bool) -> Result<Cookie, IdentityError> {
+    Cookie::read(path, is_shared, allows_passphrase)
 }
 
 impl fmt::Debug for Cookie {
@@ -400,6 +415,11 @@ enum CookieFault {
     Wrapped,
     #[error("this is not a generated cookie; a passphrase goes to `Cookie::from_passphrase`")]
     NotGenerated,
+    #[error(
+        "this is not a generated cookie; the path of a cookie file belongs in DISTRIBUTE_COOKIE_FILE; if it is a passphrase, set \
+         DISTRIBUTE_ALLOW_PASSPHRASE=true, or use the tool's --allow-passphrase"
+    )]
+    NotAllowed,
     #[error("the passphrase has fewer than {MIN_PASSPHRASE_LEN} bytes, so it can be guessed; use a generated cookie")]
     Short,
     #[error(
@@ -573,21 +593,6 @@ fn write_private(path: &Path, text: &[u8]) -> io::Result<()> {
     file.sync_all()
 }
 
-/// Returns the permission bits of a file if they let its group or others do anything. A directory fails when it is
-/// read.
-#[cfg(unix)]
-pub(crate) fn access_of_others(file: &File) -> io::Result<Option<u32>> {
-    use std::os::unix::fs::PermissionsExt;
-    let metadata = file.metadata()?;
-    let mode = metadata.permissions().mode() & 0o7777;
-    Ok((mode & 0o077 != 0 && !metadata.is_dir()).then_some(mode))
-}
-
-#[cfg(not(unix))]
-pub(crate) fn access_of_others(_: &File) -> io::Result<Option<u32>> {
-    Ok(None)
-}
-
 #[cfg(test)]
 mod tests {
     use std::assert_matches;
@@ -746,7 +751,7 @@ mod tests {
             let path = dir.path().join("cookie");
             let _ = fs::remove_file(&path);
             write_raw(&path, text, 0o600);
-            Cookie::load(&path)
+            Cookie::read(&path, false, true)
         };
         let plain = keys(&Cookie::from_text(GENERATED).unwrap(), "default");
         for end in ["", "\n", "\r\n"] {

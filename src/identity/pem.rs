@@ -1,14 +1,13 @@
 //! Loading of PKI certificates and keys. `transport/tls/pki.rs` parses and verifies them.
 
 use std::fmt;
-use std::fs::File;
-use std::io::Read;
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use zeroize::Zeroizing;
 
-use super::cookie::access_of_others;
+use super::files;
 use crate::error::IdentityError;
 
 /// Maximum number of certificates that a node presents: its own and the intermediate ones.
@@ -18,7 +17,7 @@ pub(crate) const MAX_CERTIFICATES: usize = 4;
 pub(crate) const MAX_PEM: u64 = 1 << 20;
 
 /// Maximum size of a revocation list, in bytes.
-pub(crate) const MAX_REVOCATIONS: u64 = 16 << 20;
+pub const MAX_REVOCATIONS: u64 = 16 << 20;
 
 /// How a PKI certificate names its node. Both ends of each connection check this.
 ///
@@ -98,15 +97,13 @@ impl Pem {
         else {
             return Err(IdentityError::NotFromFiles);
         };
-        let again = |pem_text: &PemText| match &pem_text.origin {
-            Origin::File(path) => PemText::read_revocations(path),
-            Origin::Given(_) => Ok(pem_text.clone()),
-        };
-        Ok(Self {
-            revocations: self.revocations.iter().map(again).collect::<Result<_, _>>()?,
-            names: self.names,
-            ..Self::read(authorities, certificate, key, self.is_shared)?
-        })
+        let certificates = Self::read(authorities, certificate, key, self.is_shared)?;
+        Ok(Self { revocations: self.read_lists_again()?, names: self.names, ..certificates })
+    }
+
+    pub(crate) fn read_lists_again(&self) -> Result<Vec<PemText>, IdentityError> {
+        let again = |list: &PemText| list.path().map_or_else(|| Ok(list.clone()), PemText::read_revocations);
+        self.revocations.iter().map(again).collect()
     }
 
     pub(crate) fn texts(&self) -> impl Iterator<Item = &PemText> {
@@ -146,34 +143,36 @@ impl PemText {
     }
 
     pub(crate) fn read(path: &Path, max: u64) -> Result<Self, IdentityError> {
-        let file = File::open(path).map_err(|source| IdentityError::Read { path: path.into(), source })?;
-        Self::take(path, file, max)
+        Ok(Self::read_with_mode(path, max)?.0)
     }
 
     pub(crate) fn read_key(path: &Path, is_shared: bool) -> Result<Self, IdentityError> {
-        let failed = |source| IdentityError::Read { path: path.into(), source };
-        let file = File::open(path).map_err(failed)?;
-        // Check the mode of the open file, because the path may lead to another file by now.
-        if let Some(mode) = access_of_others(&file).map_err(failed)? {
+        let (key, exposed_mode) = Self::read_with_mode(path, MAX_PEM)?;
+        if let Some(mode) = exposed_mode {
             if !is_shared {
                 return Err(IdentityError::Exposed { path: path.into(), mode });
             }
             let mode = format_args!("{mode:o}");
             tracing::warn!(path = %path.display(), %mode, "private key is accessible to other users");
         }
-        Self::take(path, file, MAX_PEM)
+        Ok(key)
     }
 
-    fn take(path: &Path, file: File, max: u64) -> Result<Self, IdentityError> {
-        let failed = |source| IdentityError::Read { path: path.into(), source };
-        let size = file.metadata().map_err(failed)?.len();
-        // Reserve enough capacity, because growing would leave copies of the secret in memory.
-        let mut bytes = Zeroizing::new(Vec::with_capacity(size.min(max) as usize + 64));
-        file.take(max + 1).read_to_end(&mut bytes).map_err(failed)?;
-        if bytes.len() as u64 > max {
-            return Err(IdentityError::FileTooLarge { path: path.into(), max });
+    fn read_with_mode(path: &Path, max: u64) -> Result<(Self, Option<u32>), IdentityError> {
+        let content = files::read(path, max).map_err(|source| match source.kind() {
+            ErrorKind::FileTooLarge => IdentityError::FileTooLarge { path: path.into(), max },
+            _ => IdentityError::Read { path: path.into(), source },
+        })?;
+        // The program may change its directory before the file is read again.
+        let origin = Origin::File(std::path::absolute(path).unwrap_or_else(|_| path.into()));
+        Ok((Self { origin, bytes: Arc::new(content.bytes) }, content.exposed_mode))
+    }
+
+    pub(crate) fn path(&self) -> Option<&Path> {
+        match &self.origin {
+            Origin::File(path) => Some(path),
+            Origin::Given(_) => None,
         }
-        Ok(Self { origin: Origin::File(path.into()), bytes: Arc::new(bytes) })
     }
 
     pub(crate) fn bytes(&self) -> &[u8] {

@@ -49,7 +49,7 @@ fn check_memory_with(cookie: &Cookie) {
     let inverted = |secret: &[u8]| HEXLOWER.encode(&secret.iter().map(|byte| !byte).collect::<Vec<_>>());
     let secrets: Vec<_> = secrets.iter().map(|(name, secret)| format!("{name}={}", inverted(secret))).collect();
     run_alone("peer_tests::secrets::memory_after_start", |command| {
-        command.env(COOKIE, &path).env(SECRETS, secrets.join(","))
+        command.env(COOKIE, &path).env(SECRETS, secrets.join(",")).env("DISTRIBUTE_ALLOW_PASSPHRASE", "true")
     });
 }
 

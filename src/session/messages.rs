@@ -312,7 +312,7 @@ impl Messages<'_> {
     }
 
     pub(crate) fn on_flow_violation(self, violation: Violation) -> CloseCode {
-        tracing::debug!(target: target::PROTOCOL, peer = %self.0.peer, %violation, "flow control violation");
+        tracing::debug!(target: target::PROTOCOL, peer = %self.0.peer, violation = violation.to_string(), "flow control violation");
         CloseCode::PROTOCOL_VIOLATION
     }
 }

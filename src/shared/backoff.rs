@@ -62,7 +62,7 @@ impl Backoff {
     /// Counts and logs a failure, and returns the sleep before the next attempt.
     pub fn wait(&mut self, cause: &dyn Display) -> Sleep {
         let delay = self.next_delay();
-        tracing::debug!(target: target::NODE, operation = self.policy.operation, ?delay, %cause, "waiting to retry");
+        tracing::debug!(target: target::NODE, operation = self.policy.operation, ?delay, cause = cause.to_string(), "waiting to retry");
         sleep(delay)
     }
 

@@ -184,6 +184,71 @@ fn variables_may_have_quotes_spaces_and_line_ends() {
 }
 
 #[test]
+fn passphrase_needs_its_setting() {
+    let directory = tempfile::tempdir().unwrap();
+    let cookie = write_secret(directory.path(), "cookie", "seven llamas juggle 42 quinces\n");
+    let node_file = write_secret(directory.path(), "a.node", "DISTRIBUTE_COOKIE=seven llamas juggle 42 quinces");
+    assert!(Cookie::load(&cookie).unwrap_err().to_string().contains("DISTRIBUTE_ALLOW_PASSPHRASE=true"));
+    let [cookie, node_file] = [&cookie, &node_file].map(|path| path.to_str().unwrap());
+    for secret in [("COOKIE", "/run/secrets/cookie"), ("COOKIE_FILE", cookie), ("NODE_FILE", node_file)] {
+        let with = |allowed| from_short_names(&[("NODE_NAME", "a@10.0.0.1"), secret, ("ALLOW_PASSPHRASE", allowed)]);
+        let error = with("").unwrap_err().to_string();
+        assert!(error.contains("DISTRIBUTE_ALLOW_PASSPHRASE=true") && !error.contains("llamas"), "{error}");
+        with("true").map(drop).unwrap();
+    }
+}
+
+#[test]
+fn mistyped_variable_is_an_error() {
+    for (typed, meant) in [
+        ("CLR", "CRL"),
+        ("crl", "CRL"),
+        ("CRL_FILE", "CRL"),
+        ("SEED", "SEEDS"),
+        ("COOKIE_PATH", "COOKIE_FILE"),
+        ("BOOTSTRAP_EXPECTED", "BOOTSTRAP_EXPECT"),
+    ] {
+        let error = builder(&[(typed, "x")]).unwrap_err().to_string();
+        assert!(error.contains(typed) && error.ends_with(&format!("rename it to DISTRIBUTE_{meant}")), "{error}");
+    }
+    builder(&[("PORT", "x"), ("NODE_PORT", "x"), ("PORT_4370_UDP", "x"), ("SEED", "")]).map(drop).unwrap();
+}
+
+#[cfg(unix)]
+#[test]
+fn pipe_needs_a_writer() {
+    let directory = tempfile::tempdir().unwrap();
+    let pipe = directory.path().join("pipe");
+    assert!(std::process::Command::new("mkfifo").args(["-m", "600"]).arg(&pipe).status().unwrap().success());
+    let with = |setting| from_short_names(&[("NODE_NAME", "a@10.0.0.1"), (setting, pipe.to_str().unwrap())]);
+    for setting in ["NODE_FILE", "COOKIE_FILE", "NODE_CERT"] {
+        assert!(with(setting).unwrap_err().to_string().contains("a pipe to which nothing writes"), "{setting}");
+    }
+    std::thread::scope(|scope| {
+        scope.spawn(|| fs::write(&pipe, COOKIE).unwrap());
+        // A busy machine may start the writer late.
+        assert!((0..30).any(|_| with("COOKIE_FILE").is_ok()));
+    });
+}
+
+#[cfg(unix)]
+#[test]
+fn suggested_command_works_as_printed() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = write_secret(directory.path(), "Ann's $cluster; cookie", COOKIE);
+    let load = || Cookie::load(&path).map(drop).map_err(|error| error.to_string());
+    let settings = [("NODE_NAME", "a@10.0.0.1"), ("COOKIE_FILE", path.to_str().unwrap())];
+    let read = || from_short_names(&settings).map(drop).map_err(|error| error.to_string());
+    for attempt in [&load as &dyn Fn() -> Result<(), String>, &read] {
+        set_mode(&path, 0o644);
+        let error = attempt().unwrap_err();
+        let command = error.split('`').nth(1).unwrap();
+        assert!(std::process::Command::new("sh").args(["-c", command]).status().unwrap().success(), "{command}");
+        attempt().unwrap();
+    }
+}
+
+#[test]
 fn unknown_variable_causes_only_a_warning() {
     let (log, _capture) = Log::capture(Level::WARN);
     let of_tool = [("NODE", "h"), ("NAME", "admin@tool"), ("CERT", "a"), ("KEY", "b"), ("GUEST", "c")];

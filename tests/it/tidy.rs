@@ -106,6 +106,7 @@ const HIDDEN_STATE: &[&str] = &[
     "src/codec/budget.rs",
     "src/codec/shape/trace.rs",
     "src/codec/stop.rs",
+    "http/src/rules/aliases.rs",
     // Work that is collected during one poll.
     "src/connection/calls.rs",
     "src/util/handoff.rs",
@@ -196,6 +197,18 @@ fn only_listed_files_have_hidden_state() {
         }
     }
     assert!(violations.is_empty(), "HIDDEN_STATE in tests/it/tidy.rs disagrees with {violations:?}");
+}
+
+/// Logs escape a string, but not what `Display` writes. An error may quote a peer, a client or a database.
+#[test]
+fn errors_are_logged_as_strings() {
+    let libraries = ["src", "entities/src", "feeds/src", "http/src", "cli/src"];
+    let mut files: Vec<_> = libraries.iter().flat_map(|directory| files_below(&repository().join(directory))).collect();
+    files.retain(|file| {
+        let code = strip_comments_and_strings(&fs::read_to_string(file).unwrap());
+        ["%error", "%cause", "%reason", "%violation", "error = &"].iter().any(|field| code.contains(field))
+    });
+    assert!(files.is_empty(), "{files:?} need `error = error.to_string()`");
 }
 
 /// Some crates and items are used in one place only, and protocols are free of I/O.

@@ -24,6 +24,7 @@ impl Access {
         self.settings = Settings::read(self.node_file.as_deref(), &mut self.variables()).map_err(invalid)?;
         let settings = &self.settings;
         self.shared_secrets = settings.flag(Setting::SharedSecrets).map_err(invalid)?.unwrap_or(false);
+        self.allow_passphrase = settings.flag(Setting::AllowPassphrase).map_err(invalid)?.unwrap_or(false);
         self.has_cluster = is_option("cluster") || settings.has(Setting::Cluster);
         if !is_option("cluster")
             && let Some(cluster) = settings.cluster().map_err(invalid)?
@@ -58,6 +59,7 @@ impl Access {
             (Setting::Cluster, has_cluster.then(|| self.cluster.clone().into())),
             (Setting::CookieFile, self.cookie_file.clone().map(Into::into)),
             (Setting::SharedSecrets, self.shared_secrets.then(|| "true".into())),
+            (Setting::AllowPassphrase, self.allow_passphrase.then(|| "true".into())),
         ];
         options.into_iter().filter_map(|(setting, value)| Some((setting, value?))).collect()
     }
@@ -72,7 +74,9 @@ impl Access {
         let cookie_file = std::env::var_os(Setting::CookieFile.name()).unwrap_or_default();
         let has_cookie_file = !trimmed(&cookie_file.to_string_lossy()).is_empty();
         let variables = std::env::vars_os().filter(move |(name, _)| !has_cookie_file || name != Setting::Cookie.name());
-        variables.chain(self.shared_secrets.then(|| (Setting::SharedSecrets.name().into(), "true".into())))
+        let flags = [(Setting::SharedSecrets, self.shared_secrets), (Setting::AllowPassphrase, self.allow_passphrase)];
+        variables
+            .chain(flags.into_iter().filter(|(_, is_set)| *is_set).map(|(flag, _)| (flag.name().into(), "true".into())))
     }
 }
 

@@ -2,18 +2,30 @@
 
 use std::io::{Read, stdin};
 
-use distribute::__companion::{Field, Form, ServedType};
+use distribute::__companion::{Field, Form, ServedType, decode_text};
 
 use crate::describe::{Arguments, Described};
 use crate::json::{Json, Object};
 
+/// Maximum size of the standard input, in bytes.
+const MAX_INPUT: u64 = 64 << 20;
+
 /// Parses the text of the command line. `-` stands for the standard input.
 pub(super) fn parse(text: &str) -> Result<Json, String> {
-    let mut input = String::new();
+    let mut input = Vec::new();
     match text {
-        "-" => _ = stdin().read_to_string(&mut input).map_err(|error| format!("cannot read the input: {error}"))?,
-        text => input.push_str(text),
+        "-" => {
+            _ = stdin()
+                .take(MAX_INPUT + 1)
+                .read_to_end(&mut input)
+                .map_err(|error| format!("cannot read the input: {error}"))?
+        }
+        text => input.extend(text.bytes()),
     }
+    if input.len() as u64 > MAX_INPUT {
+        return Err(format!("the input has more than {MAX_INPUT} bytes"));
+    }
+    let input = decode_text(&input).ok_or("the input is not UTF-8")?;
     serde_json::from_str(input.trim_start_matches('\u{feff}'))
         .map_err(|error| format!("invalid JSON: {error}; names and text need double quotes"))
 }

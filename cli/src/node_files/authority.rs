@@ -5,6 +5,7 @@
 //! | `ca.pem`, `ca.key` | the certificate and the key of the authority |
 //! | `authority.json` | the [`Record`] of all certificates. It has each one before any node file does. |
 //! | `revoked.pem` | the revocation list, which follows from the record |
+//! | `.gitignore` | keeps the key out of Git |
 //! | `lock` | empty; a command locks it |
 
 use std::fs::{self, File};
@@ -12,7 +13,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use data_encoding::{BASE64, HEXLOWER};
-use distribute::__companion::{Readers, certificate_uri, decode_text};
+use distribute::__companion::{MAX_REVOCATIONS, Readers, certificate_uri, decode_text, read_file};
 use distribute::NodeName;
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateRevocationListParams, DistinguishedName, DnType,
@@ -20,7 +21,7 @@ use rcgen::{
     PublicKeyData, RevokedCertParams, SanType, SerialNumber,
 };
 use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivatePkcs8KeyDer};
+use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivatePkcs8KeyDer};
 use serde::{Deserialize, Serialize};
 
 use super::{directory_of, file_failure, replace, usage};
@@ -28,11 +29,21 @@ use crate::output::{FAILED, Failure};
 
 pub(super) const LIST_FILE: &str = "revoked.pem";
 const CERTIFICATE_FILE: &str = "ca.pem";
+const LIST_LABEL: &str = "X509 CRL";
 const KEY_FILE: &str = "ca.key";
 const RECORD_FILE: &str = "authority.json";
 const LOCK_FILE: &str = "lock";
 
 const FORMAT: u32 = 1;
+
+/// Maximum size of a file, in bytes. A record of that size has over half a million certificates.
+const MAX_FILE: u64 = 128 << 20;
+
+/// Maximum length of a list in a node file, in base64. Docker refuses an env file with a line of 64 KiB.
+const MAX_EMBEDDED_LIST: usize = 60_000;
+
+/// Maximum number of characters in a common name (RFC 5280, appendix A.1).
+const MAX_COMMON_NAME: usize = 64;
 
 /// Time by which a certificate begins before its issue, because clocks differ.
 const CLOCK_MARGIN: Duration = Duration::from_secs(86_400);
@@ -101,7 +112,8 @@ pub(super) struct Credentials {
     pub(super) authority: String,
     pub(super) certificate: String,
     pub(super) key: String,
-    pub(super) list: String,
+    /// `None` if the list is too long for a node file.
+    pub(super) list: Option<String>,
     pub(super) expires: SystemTime,
 }
 
@@ -137,12 +149,12 @@ impl Authority {
         let certificate = params.self_signed(&key).map_err(unsigned)?.der().clone();
         replace(&draft.path().join(KEY_FILE), &pem("PRIVATE KEY", &key.serialize_der()), Readers::Owner)?;
         replace(&draft.path().join(CERTIFICATE_FILE), &pem("CERTIFICATE", &certificate), Readers::Unchanged)?;
+        replace(&draft.path().join(".gitignore"), &format!("/{KEY_FILE}\n"), Readers::Unchanged)?;
         let record =
-            Record { format: FORMAT, subject, cluster: cluster.to_owned(), list_number: 1, issued: Vec::new() };
-        let authority =
+            Record { format: FORMAT, subject, cluster: cluster.to_owned(), list_number: 0, issued: Vec::new() };
+        let mut authority =
             Self { directory: draft.path().to_owned(), record, certificate, key, _lock: lock(draft.path())? };
-        authority.save_record()?;
-        authority.save_list()?;
+        authority.save_list(&draft.path().join(LIST_FILE))?;
         drop(authority);
         fs::rename(&draft, directory).map_err(failed)
     }
@@ -203,12 +215,12 @@ impl Authority {
             expires,
             revoked: None,
         });
-        self.save_record()?;
+        let list = BASE64.encode(&self.next_list()?);
         Ok(Credentials {
             authority: BASE64.encode(&self.certificate),
             certificate: BASE64.encode(certificate.der()),
             key: BASE64.encode(&key.serialize_der()),
-            list: BASE64.encode(&self.sign_list()?),
+            list: (list.len() <= MAX_EMBEDDED_LIST).then_some(list),
             expires: expires.into(),
         })
     }
@@ -240,9 +252,7 @@ impl Authority {
             issued.revoked.get_or_insert(now);
             count += 1;
         }
-        self.record.list_number = self.record.list_number.saturating_add(1);
-        self.save_record()?;
-        self.save_list()?;
+        self.save_list(&self.directory.join(LIST_FILE))?;
         Ok(count)
     }
 
@@ -250,7 +260,9 @@ impl Authority {
         Issuer::new(params_of_authority(&self.record.subject), &self.key)
     }
 
-    fn sign_list(&self) -> Result<Vec<u8>, Failure> {
+    /// Saves the record, and returns its revocations. Two lists differ at least in their time, so each one gets a new number.
+    fn next_list(&mut self) -> Result<Vec<u8>, Failure> {
+        self.record.list_number = self.record.list_number.saturating_add(1);
         let entry = |issued: &Issued| {
             Some(RevokedCertParams {
                 serial_number: HEXLOWER.decode(issued.serial.as_bytes()).ok()?.into(),
@@ -267,16 +279,31 @@ impl Authority {
             revoked_certs: self.issued().iter().filter_map(entry).collect(),
             key_identifier_method: KeyIdMethod::Sha256,
         };
-        Ok(list.signed_by(&self.issuer()).map_err(unsigned)?.der().to_vec())
+        let list = list.signed_by(&self.issuer()).map_err(unsigned)?.der().to_vec();
+        let text = serde_json::to_string_pretty(&self.record).expect("a record has only texts and numbers") + "\n";
+        if text.len() as u64 > MAX_FILE || pem(LIST_LABEL, &list).len() as u64 > MAX_REVOCATIONS {
+            let reason = "has too many certificates for a record or a list; move the nodes to a new authority";
+            return Err(Failure::Failed(FAILED, format!("{} {reason}", self.directory.display())));
+        }
+        replace(&self.directory.join(RECORD_FILE), &text, Readers::Unchanged)?;
+        Ok(list)
     }
 
-    fn save_list(&self) -> Result<(), Failure> {
-        replace(&self.directory.join(LIST_FILE), &pem("X509 CRL", &self.sign_list()?), Readers::Unchanged)
+    fn save_list(&mut self, path: &Path) -> Result<(), Failure> {
+        replace(path, &pem(LIST_LABEL, &self.next_list()?), Readers::Unchanged)
     }
 
-    fn save_record(&self) -> Result<(), Failure> {
-        let text = serde_json::to_string_pretty(&self.record).expect("a record has only texts and numbers");
-        replace(&self.directory.join(RECORD_FILE), &format!("{text}\n"), Readers::Unchanged)
+    /// Writes the list into the directory of a node file. It replaces only one of this authority.
+    pub(super) fn copy_list(&mut self, directory: &Path) -> Result<(), Failure> {
+        let path = directory.join(LIST_FILE);
+        if path.exists() {
+            read(directory, LIST_FILE, |text| {
+                let der = CertificateRevocationListDer::from_pem_slice(text.as_bytes());
+                let is_own = der.is_ok_and(|der| contains(&der, self.record.subject.as_bytes()));
+                is_own.then_some(()).ok_or_else(|| "it is no list of this authority; use another directory".to_owned())
+            })?;
+        }
+        self.save_list(&path)
     }
 }
 
@@ -296,7 +323,7 @@ fn parse_record(text: &str) -> Result<Record, String> {
 
 fn read<T>(directory: &Path, name: &str, parse: impl FnOnce(&str) -> Result<T, String>) -> Result<T, Failure> {
     let path = directory.join(name);
-    let bytes = fs::read(&path).map_err(|error| file_failure(&path, &error))?;
+    let bytes = read_file(&path, MAX_FILE).map_err(|error| file_failure(&path, &error))?.bytes;
     let text = decode_text(&bytes).ok_or_else(|| "it is not UTF-8".to_owned());
     let parsed = text.and_then(|text| parse(text.trim_start_matches('\u{feff}')));
     parsed.map_err(|reason| Failure::Failed(FAILED, format!("{}: {reason}", path.display())))
@@ -305,6 +332,10 @@ fn read<T>(directory: &Path, name: &str, parse: impl FnOnce(&str) -> Result<T, S
 /// Keeps two commands from losing each other's entries.
 fn lock(directory: &Path) -> Result<File, Failure> {
     let path = directory.join(LOCK_FILE);
+    // Opening a pipe would block.
+    if path.metadata().is_ok_and(|lock| !lock.is_file()) {
+        return Err(Failure::Failed(FAILED, format!("{} is no regular file; delete it", path.display())));
+    }
     // The directory may be a read-only backup.
     let opened = File::create(&path).or_else(|error| File::open(&path).map_err(|_| error));
     opened.and_then(|file| file.lock().map(|()| file)).map_err(|error| file_failure(&path, &error))
@@ -320,7 +351,7 @@ fn params_of_authority(subject: &str) -> CertificateParams {
 
 fn common_name(name: &str) -> DistinguishedName {
     let mut subject = DistinguishedName::new();
-    subject.push(DnType::CommonName, name);
+    subject.push(DnType::CommonName, name.chars().take(MAX_COMMON_NAME).collect::<String>());
     subject
 }
 

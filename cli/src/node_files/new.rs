@@ -8,7 +8,7 @@ use distribute::{Cookie, NodeName};
 use serde_json::json;
 
 use super::authority::{Authority, LIST_FILE};
-use super::{Lifetime, create, date, directory_of, replace, usage};
+use super::{Lifetime, create, date, directory_of, list_advice, replace, usage};
 use crate::access::{Access, invalid, node_name, trimmed};
 use crate::output::{Failure, Output, time};
 
@@ -74,16 +74,25 @@ impl New {
         let mut lines = self.lines(&cluster);
         check_values(&lines)?;
         if authority.is_none() || access.has_cookie_option() {
-            lines.push((Setting::Cookie, self.cookie(access)?));
+            let cookie = self.cookie(access)?;
+            lines.extend(Cookie::from_text(&cookie).is_err().then(|| (Setting::AllowPassphrase, "true".to_owned())));
+            lines.push((Setting::Cookie, cookie));
         }
         let mut expires = None;
+        let mut advice = String::new();
         if let Some(mut authority) = authority {
             let credentials = authority.issue(&self.holder, &cluster, self.lifetime.duration)?;
             expires = Some(credentials.expires);
+            lines.push((Setting::Crl, LIST_FILE.to_owned()));
+            // Without that line, the node does not start before it has the file.
+            if let Some(list) = credentials.list {
+                lines.push((Setting::CrlBase64, list));
+            } else {
+                authority.copy_list(directory_of(&self.out))?;
+                advice = list_advice(directory_of(&self.out));
+            }
             // The key is last, so that a file that is cut off anywhere is invalid.
             lines.extend([
-                (Setting::Crl, LIST_FILE.to_owned()),
-                (Setting::CrlBase64, credentials.list),
                 (Setting::CaBase64, credentials.authority),
                 (Setting::NodeCertBase64, credentials.certificate),
                 (Setting::NodeKeyBase64, credentials.key),
@@ -99,7 +108,7 @@ impl New {
 
         let expiry = expires.map(|time| format!(" Its certificate expires on {}.", date(time))).unwrap_or_default();
         let text = format!(
-            "Wrote {} for {}.{expiry}\nThe file is a secret. Copy it to its machine with `scp -p`, so that only its owner can read it.",
+            "Wrote {} for {}.{expiry}\nThe file is a secret. Copy it to its machine with `scp -p`, so that only its owner can read it.{advice}",
             self.out.display(),
             self.holder
         );

@@ -77,6 +77,50 @@ fn file_has_only_the_typed_values_without_quotes() {
 }
 
 #[test]
+fn passphrase_needs_an_option_and_the_written_file_allows_it() {
+    let cluster = Cluster::new();
+    fs::write(cluster.file("cookie"), "seven-llamas-juggle-42-quinces").unwrap();
+    cluster.fails("node new a@h -c cookie --out a.node", "--allow-passphrase");
+    cluster.ok("node new a@h -c cookie --allow-passphrase --out a.node");
+    Node::from_file(cluster.file("a.node")).map(drop).unwrap();
+}
+
+#[tokio::test]
+async fn long_list_stays_out_of_node_files() {
+    let cluster = Cluster::new();
+    cluster.ok("authority new pki");
+    cluster.ok("node new a@127.0.0.1 --authority pki --out a.node");
+    let mut record: Value = serde_json::from_str(&cluster.read("pki/authority.json")).unwrap();
+    let revoked = |number| {
+        let serial = format!("4{number:031x}");
+        serde_json::json!({ "name": "old@h:1", "serial": serial, "issued": 1, "expires": 1_u64 << 33, "revoked": 2 })
+    };
+    record["issued"].as_array_mut().unwrap().extend((0..1500).map(revoked));
+    fs::write(cluster.file("pki/authority.json"), record.to_string()).unwrap();
+
+    assert!(cluster.ok("node renew a.node --authority pki").contains("copy pki"));
+    assert!(cluster.ok("node new b@127.0.0.1 --authority pki --out b.node").contains("revoked.pem beside it"));
+    for file in ["a.node", "b.node"] {
+        assert!(cluster.read(file).len() < 8000);
+        cluster.start(file).await.shutdown().await;
+    }
+    fs::remove_file(cluster.file("revoked.pem")).unwrap();
+    assert!(Node::from_file(cluster.file("b.node")).is_err());
+    let later: Value = serde_json::from_str(&cluster.read("pki/authority.json")).unwrap();
+    assert_eq!(later["list_number"], record["list_number"].as_u64().unwrap() + 3);
+}
+
+#[cfg(unix)]
+#[test]
+fn endless_input_is_refused() {
+    let cluster = Cluster::new();
+    cluster.ok("authority new pki");
+    fs::remove_file(cluster.file("pki/ca.key")).unwrap();
+    std::os::unix::fs::symlink("/dev/zero", cluster.file("pki/ca.key")).unwrap();
+    cluster.fails("node list --authority pki", "ca.key: it has more than");
+}
+
+#[test]
 fn mistake_changes_no_file_and_issues_no_certificate() {
     let cluster = Cluster::new();
     cluster.ok("authority new pki");

@@ -38,12 +38,14 @@ pub(crate) async fn measure(path: &str) {
     while keys.next().await.transpose().unwrap().is_some() {}
     let listing = started.elapsed();
 
+    node.shutdown().await;
     let started = Instant::now();
     let mut peak = resident_kib();
     let count =
         store::export(&store, Alarm::TAG, tokio::io::sink(), |_| peak = peak.max(resident_kib())).await.unwrap();
     let export = started.elapsed();
     let peak = peak / 1024.0;
-    println!("{count} keys with timers: listed in {listing:.2?}, exported in {export:.2?}, by a host of {peak:.1} MiB");
-    node.shutdown().await;
+    println!(
+        "{count} keys with timers: listed in {listing:.2?}, exported in {export:.2?}, by a process of {peak:.1} MiB"
+    );
 }

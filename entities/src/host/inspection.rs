@@ -1,5 +1,6 @@
 //! The stored state of a key, for the command-line tool. The query activates nothing.
 
+use crate::error::decoder_error;
 use std::sync::Arc;
 
 use distribute::__companion::write_named;
@@ -25,6 +26,6 @@ impl Host {
         let node = self.shards.node.upgrade().ok_or("the node has stopped")?;
         let state = Envelope::from_bytes(stored).and_then(|envelope| (self.kind.decode)(&envelope, &node));
         let named = state.and_then(|state| write_named(|| (self.kind.encode)(&state)));
-        named.map(Some).map_err(|error| explain(&error))
+        named.map(Some).map_err(|error| decoder_error(&error))
     }
 }

@@ -65,5 +65,7 @@ impl LaterKinds {
 /// A failure only makes a later start slower, so it does not count as an error of the host.
 async fn attempt<T>(shards: &Shards, operation: impl Future<Output = Result<T, StoreError>>) -> Option<T> {
     let result = timeout(shards.settings.lease_duration / 2, operation).await.ok()?;
-    result.inspect_err(|error| tracing::debug!(target: TARGET, %error, "cannot use the list of kinds")).ok()
+    result
+        .inspect_err(|error| tracing::debug!(target: TARGET, error = error.to_string(), "cannot use the list of kinds"))
+        .ok()
 }

@@ -113,7 +113,7 @@ impl Startup {
             _stall = report_stall(&self.node()?, subject, &error.to_string());
             if Instant::now() >= next_warning {
                 next_warning = Instant::now() + WAIT_WARNING_INTERVAL;
-                tracing::warn!(target: TARGET, kind = self.kind.name, %error, "waiting for the store");
+                tracing::warn!(target: TARGET, kind = self.kind.name, error = error.to_string(), "waiting for the store");
             }
             sleep(WAIT_INTERVAL).await;
         }

@@ -36,7 +36,9 @@ pub(super) async fn remove(shards: Arc<Shards>) {
         match pass(&shards).await {
             Ok(()) => {}
             Err(StoreError::Unsupported(_)) => {}
-            Err(error) => tracing::warn!(target: TARGET, kind = shards.kind.name, %error, "cannot remove deleted keys"),
+            Err(error) => {
+                tracing::warn!(target: TARGET, kind = shards.kind.name, error = error.to_string(), "cannot remove deleted keys")
+            }
         }
     }
 }

@@ -23,7 +23,7 @@ impl Checkpoint {
 
     pub(crate) async fn run(self, store: Arc<dyn DynStore>) {
         if let Err(error) = store.checkpoint().await {
-            tracing::warn!(target: TARGET, %error, "checkpoint of the store failed");
+            tracing::warn!(target: TARGET, error = error.to_string(), "checkpoint of the store failed");
         }
         // Before the duty, so that the files are closed when the shutdown returns.
         drop(store);

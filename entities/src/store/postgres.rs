@@ -36,6 +36,9 @@ use crate::key::Key;
 
 const DEFAULT_CONNECTIONS: usize = 10;
 
+const OTHER_MODES: &str = "for another machine, the default is `sslmode=verify-full`; `verify-ca` accepts any name, `require` any \
+                           server with TLS, and `disable` sends the password and all data in clear text";
+
 /// A store in a database of PostgreSQL. It needs version 12 or later, and is tested with 15. Cheap to clone.
 ///
 /// Requires the feature `postgres`.
@@ -86,7 +89,7 @@ pub struct PostgresStore(Arc<Pool>);
 
 impl PostgresStore {
     /// Connects, and creates the tables unless they exist. The URL has a form such as
-    /// `postgres://user:password@host/database?sslmode=verify-full`, or `host=… user=…`. Whitespace and quotes around it are
+    /// `postgres://user:password@host/database`, or `host=… user=…`. Whitespace and quotes around it are
     /// ignored. Of several hosts or addresses, the first one that accepts writes is used. The next one is tried after 0.5 s
     /// without a response.
     ///
@@ -94,7 +97,7 @@ impl PostgresStore {
     ///
     /// | parameter | meaning |
     /// |---|---|
-    /// | `sslmode` | `disable`, `allow`, `prefer` (default), `require`, `verify-ca` or `verify-full`, as in libpq. Only the last one checks the name of the server. |
+    /// | `sslmode` | `disable`, `allow`, `prefer`, `require`, `verify-ca` or `verify-full`, as in libpq. Only the last one checks the name of the server. It is the default, unless each host is a socket, `localhost` or a loopback address: then that is `prefer`. |
     /// | `sslrootcert` | PEM file of the trusted CAs, or `system`. The default is `~/.postgresql/root.crt` if it exists, and otherwise `system` for `verify-full`. With a file, all modes check the CA. |
     /// | `sslcert`, `sslkey` | PEM files of a client certificate and its unencrypted key. The defaults are `postgresql.crt` and `postgresql.key` in the same directory. |
     /// | `sslcrl` | PEM file that lists revoked certificates, by default `root.crl`. It applies if the CA is checked. |
@@ -105,7 +108,7 @@ impl PostgresStore {
     /// Variables such as `PGHOST` are not read.
     ///
     /// # TLS
-    /// **Use `sslmode=verify-full`**, because the default mode accepts any server unless there is a file of CAs.
+    /// The modes below `verify-ca` accept any server, unless there is a file of CAs.
     /// Without such a file, `verify-full` trusts the CAs of the system, which the store reads again after it has
     /// rejected a server. A fresh installation of Windows lacks many public CAs, so name a file there.
     ///
@@ -216,14 +219,16 @@ fn value<'a, T: FromSql<'a>>(row: &'a tokio_postgres::Row, column: usize) -> Res
 fn store_error(error: tokio_postgres::Error) -> StoreError {
     if tls::is_rejected_certificate(&error) {
         return StoreError::Denied(format!(
-            "{}; check `sslrootcert`, `sslcrl` and the name of the host",
+            "{}; check `sslrootcert`, `sslcrl` and the name of the host; {OTHER_MODES}",
             explain(&error)
         ));
     }
     let Some(database) = error.as_db_error() else {
         let reason = explain(&error);
-        let is_denied =
-            ["does not support TLS", "channel binding", "password missing"].iter().any(|it| reason.contains(it));
+        if reason.contains("does not support TLS") {
+            return StoreError::Denied(format!("{reason}; {OTHER_MODES}"));
+        }
+        let is_denied = ["channel binding", "password missing"].iter().any(|it| reason.contains(it));
         return if is_denied { StoreError::Denied(reason) } else { StoreError::Unavailable(reason) };
     };
     let reason = database.message().to_owned();

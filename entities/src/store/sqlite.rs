@@ -48,7 +48,7 @@ pub(super) const FORMAT_TABLE: &str = "
 
 /// A store in one file, which the processes of one machine can share. Cheap to clone.
 ///
-/// Each change is on the disk before it is confirmed. The file must not be on a network file system.
+/// Each change is on the disk before it is confirmed. On Unix, only the owner can read a new store or a backup.
 ///
 /// One process writes at a time. If it is suspended during a write, for example by SIGSTOP or a debugger, the others
 /// cannot write until it continues or ends. Hosts that use the file through a [`RemoteStore`](super::RemoteStore) do
@@ -66,7 +66,8 @@ pub(super) const FORMAT_TABLE: &str = "
 /// run `DROP TABLE distribute_entities_commit_floor` on it with sqlite3. The file cannot show the loss if a release of 0.1 has
 /// written it last, or if the log is only shortened. Rarely, a full disk or a long read prevents that for a while.
 ///
-/// The store logs a warning if the two files are likely to part: if `rooms.db` is a mount point or has several hard links.
+/// The store does not open if the two files are likely to part: if `rooms.db` is a mount point, has several hard links, or is
+/// missing beside its log. On Linux, it also refuses a network file system, where each machine would have its own index of the log.
 ///
 /// # A full disk
 /// A fourth file, `rooms.db-reserve`, has no data. It occupies a little more than 2 MiB, plus the space that SQLite
@@ -166,7 +167,7 @@ impl SqliteStore {
         let files = self.files.clone();
         let backup = move || {
             files.check().map_err(StoreError::InvalidLocation)?;
-            backup::write(&files.path, &target, |copy| {
+            backup::write(&target, |copy| {
                 let source = connect(&files.path, IfMissing::Fail).map_err(|error| store_error(&files.path, &error))?;
                 backup::copy_database(&source, copy).map_err(|error| store_error(&target, &error))
             })
@@ -178,7 +179,7 @@ impl SqliteStore {
         Box::pin(async move {
             let checked = path.clone();
             if let Some(reason) = spawn_blocking(move || files::separation(&checked)).await.map_err(stopped)? {
-                tracing::warn!(target: TARGET, reason, "store can lose confirmed changes");
+                return Err(StoreError::InvalidLocation(reason));
             }
             let open = move || room::open(&path, || Self::open_blocking(path.clone(), if_missing));
             spawn_blocking(open).await.map_err(stopped)?
@@ -220,7 +221,7 @@ impl SqliteStore {
         let lock = WriteLock::of(&path, rusqlite::version_number())?;
         // A store that cannot write now still opens, and a file with a log is not verified again.
         if let Err(error) = digest::remove(&path, &writer, lock.as_ref()) {
-            tracing::debug!(target: TARGET, path = %path.display(), %error, "cannot remove the digest of a backup");
+            tracing::debug!(target: TARGET, path = %path.display(), error = error.to_string(), "cannot remove the digest of a backup");
         }
         let files = Arc::new(opening::start_log(&path, &writer, &reader, lock.as_ref())?);
         if !opening::has_log(&writer).map_err(failed)? {

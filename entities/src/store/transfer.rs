@@ -24,12 +24,11 @@ type Transfer<'a> = BoxFuture<'a, Result<u64, TransferError>>;
 /// [`import`] it. It has a checksum, so an import notices damage. Both functions use the store directly, and run in
 /// constant memory.
 ///
-/// While hosts run, each key is from another moment. To move an application, stop its hosts, move each kind, and start
-/// the hosts on the new store. The kind of an entity is its tag, such as `Room::TAG`, and all queues together have the
-/// kind [`queue::KIND`](crate::queue::KIND).
+/// To move an application, stop its hosts, move each kind, and start the hosts on the new store. The kind of an entity is its tag,
+/// such as `Room::TAG`, and all queues together have the kind [`queue::KIND`](crate::queue::KIND).
 ///
-/// A kind with records, which are messages of queues, can be exported only while its hosts are stopped. If the store
-/// lists a crashed host, such an export takes at least as long as the lease of that host.
+/// An export fails if a host runs meanwhile, because each key would be from another moment. For a running application, export a
+/// backup. If the store lists a crashed host, as a backup does, the export takes at least as long as the lease of that host.
 ///
 /// # Example
 /// This lists some keys of a kind, and moves the kind from SQLite to PostgreSQL. Files need the feature `fs` of tokio.
@@ -56,8 +55,8 @@ type Transfer<'a> = BoxFuture<'a, Result<u64, TransferError>>;
 /// ```
 ///
 /// # Errors
-/// [`TransferError`] if the store or the writer fails, if the store has never had the kind, or if a kind with records
-/// has a running host.
+/// [`TransferError`] if the store or the writer fails, if the store has never had the kind, or if the kind has a
+/// running host.
 ///
 /// # Cancel safety
 /// If the future is dropped, the output is incomplete, and an import rejects it.
@@ -105,7 +104,7 @@ fn export_boxed<'a>(
             }
             progress(file.count());
         }
-        if has_records && have_hosts_run(store, kind, &rows, started).await? {
+        if have_hosts_run(store, kind, &rows, started).await? {
             return Err(TransferError::HostsRunning(kind.to_owned()));
         }
         // Last, so that no state is from a later epoch.

@@ -4,7 +4,7 @@ use std::assert_matches;
 
 use distribute::Node;
 use distribute_entities::store::{Store, export, import};
-use distribute_entities::{Entities, HostError, MemoryStore, RemoteStore};
+use distribute_entities::{Entities, HostError, MemoryStore, RemoteStore, TransferError};
 use kit::{ip, secs};
 use tokio::time::sleep;
 
@@ -34,8 +34,11 @@ async fn with_served_number() -> (Cluster, Node, Node) {
 }
 
 async fn assert_refused(cluster: &Cluster, node: &Node) {
-    let error = cluster.logs.get("a").append(1).await.unwrap_err();
-    assert!(error.to_string().contains("it has gone back"), "{error}");
+    // The first call may be that which shows it to the host.
+    for cause in ["has gone back", "it has gone back"] {
+        let error = cluster.logs.get("a").append(1).await.unwrap_err();
+        assert!(error.to_string().contains(cause), "{error}");
+    }
     assert!(format!("{:?}", node.health()).contains("it has gone back"), "{:?}", node.health());
 }
 
@@ -81,9 +84,10 @@ async fn host_that_has_started_alone_stops_when_it_meets_one_that_waits() {
 async fn backup_is_used_only_after_all_hosts_have_stopped() {
     let (cluster, server, node) = with_served_number().await;
     let (mut file, backup) = (Vec::new(), MemoryStore::new());
+    assert_matches!(export(&cluster.store, KIND, Vec::new(), drop).await, Err(TransferError::HostsRunning(_)));
+    node.shutdown().await;
     export(&cluster.store, KIND, &mut file, |_| {}).await.unwrap();
     import(&backup, KIND, &file[..], |_| {}).await.unwrap();
-    node.shutdown().await;
     // Each start raises the epochs.
     for _ in 0..2 {
         let node = cluster.node(1).await;

@@ -247,6 +247,26 @@ async fn wrong_url_is_named_without_its_password() {
     }
 }
 
+#[cfg(unix)]
+#[tokio::test]
+async fn other_machine_without_tls_gets_no_password() {
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    // The system resolves this short form to loopback, but it looks like the name of another machine.
+    let url = format!("postgres://ann:secret@127.1:{}/shop", listener.local_addr().unwrap().port());
+    let decline = async {
+        let (mut socket, _) = listener.accept().await.unwrap();
+        socket.read_exact(&mut [0; 8]).await.unwrap();
+        socket.write_all(b"N").await.unwrap();
+        socket.read(&mut [0]).await.unwrap_or(0)
+    };
+    let url = format!("{url}?sslrootcert={}/../certs/ca.pem", env!("CARGO_MANIFEST_DIR"));
+    let (received, connected) = tokio::join!(decline, PostgresStore::connect(&url));
+    let error = connected.unwrap_err().to_string();
+    assert!(received == 0 && error.contains("does not support TLS") && error.contains("`disable`"), "{error}");
+}
+
 #[tokio::test]
 #[ignore = "needs PostgreSQL"]
 async fn application_moves_from_sqlite() {

@@ -28,7 +28,7 @@ async fn sqlite_reads_format_1_and_creates_its_tables() {
     Connection::open(&old).unwrap().execute_batch(include_str!("format-1/sqlite.sql")).unwrap();
     format::opens_format_1(SqliteStore::open(&old).await.unwrap()).await;
 
-    SqliteStore::open(&new).await.unwrap();
+    claim(&SqliteStore::open(&new).await.unwrap(), "test.kind", "a").await;
     let tables = |path: &Path| {
         let query = "SELECT group_concat(sql, ' ' ORDER BY name) FROM sqlite_schema";
         let text: String = Connection::open(path).unwrap().query_row(query, [], |row| row.get(0)).unwrap();
@@ -287,4 +287,19 @@ async fn backup_deletes_only_the_partial_files_of_killed_ones() {
     let mut partial: Vec<_> = names.filter(|name| name.contains(".partial")).collect();
     partial.sort();
     assert_eq!(partial, [kept[0], kept[1], &format!("{}-lock", kept[1]), kept[2]]);
+}
+
+#[cfg(unix)]
+#[tokio::test]
+async fn only_the_owner_can_read_a_new_store_and_a_backup() {
+    use std::os::unix::fs::PermissionsExt;
+
+    let directory = tempfile::tempdir().unwrap();
+    let path = |name| directory.path().join(name);
+    let store = SqliteStore::open(path("a.db")).await.unwrap();
+    let mode = |name| path(name).metadata().unwrap().permissions().mode() & 0o777;
+    assert_eq!(["a.db", "a.db-wal", "a.db-shm"].map(mode), [0o600; 3]);
+    fs::set_permissions(path("a.db"), fs::Permissions::from_mode(0o644)).unwrap();
+    store.backup(path("backup.db")).await.unwrap();
+    assert_eq!(mode("backup.db"), 0o600);
 }

@@ -30,7 +30,7 @@ impl Drop for Mount {
 
 #[tokio::test(start_paused = true)]
 #[ignore = "needs a namespace for mounts"]
-async fn file_that_is_mounted_alone_stops_a_voter_and_warns_a_sqlite_store() {
+async fn file_that_is_mounted_alone_is_refused_by_both_stores() {
     let site = stopped_voter().await;
     let mounted = site.directory(2).join("with space.db");
     fs::write(&mounted, "").unwrap();
@@ -40,9 +40,7 @@ async fn file_that_is_mounted_alone_stops_a_voter_and_warns_a_sqlite_store() {
 
     drop(SqliteStore::open(site.path(3)).await.unwrap());
     let _mount = Mount::bind(&site.path(3), &mounted, "rw");
-    let (log, _capture) = Log::capture(tracing::Level::WARN);
-    put(&SqliteStore::open(&mounted).await.unwrap(), "a", "first").await;
-    assert!(log.only("store can lose confirmed changes").field("reason").contains("is mounted alone"));
+    assert!(SqliteStore::open(&mounted).await.unwrap_err().to_string().contains("is mounted alone"));
 }
 
 #[tokio::test(start_paused = true)]

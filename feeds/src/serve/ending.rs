@@ -34,7 +34,7 @@ pub(super) async fn run(node: &Node, source: &Source, duty: &Duty, started: Inst
         () = overdue => source.flush(node, source.newest(), Duration::ZERO).await,
     };
     if let Err(error) = delivered {
-        tracing::warn!(target: TARGET, feed = source.feed, %error, "publisher ends before its subscribers have caught up");
+        tracing::warn!(target: TARGET, feed = source.feed, error = error.to_string(), "publisher ends before its subscribers have caught up");
     }
     source.end();
     source.has_ended.closed().await;

@@ -89,7 +89,7 @@ pub(super) async fn follow(state: Arc<State>, publisher: MailboxId, mut is_liste
             health.without_latest.set(&publisher, false);
         });
         if state.with_link(&publisher, Link::on_call_failed) == Some(true) {
-            tracing::info!(target: TARGET, feed = state.feed, %publisher, %error, "feed interrupted");
+            tracing::info!(target: TARGET, feed = state.feed, %publisher, error = error.to_string(), "feed interrupted");
         }
         if started.elapsed() > CALLS.longest {
             backoff.reset();

@@ -2,10 +2,13 @@
 
 use std::cmp::Ordering;
 use std::collections::BTreeSet;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::ptr;
 
 use serde_json::{Map, Number, Value};
 
 use super::Rules;
+use super::aliases::{Aliases, TooComplex};
 
 /// Limits for the schemas that a request visits: in all, and within each other. Nested untagged enums could otherwise take
 /// exponential time, and a schema that only refers to itself would never end.
@@ -19,6 +22,17 @@ pub(super) const BOUNDS: [(&str, &[Ordering], &str); 4] = [
     ("maximum", &[Ordering::Greater], "at most"),
     ("exclusiveMinimum", &[Ordering::Less, Ordering::Equal], "more than"),
     ("exclusiveMaximum", &[Ordering::Greater, Ordering::Equal], "less than"),
+];
+
+/// The name of a format, and its check.
+type Format = (&'static str, fn(&str) -> bool);
+
+/// A schema does not show whether the type of a field checks these formats, or is a plain text.
+pub(super) const FORMATS: [Format; 4] = [
+    ("uri", |text| url::Url::parse(text).is_ok()),
+    ("ip", |text| text.parse::<IpAddr>().is_ok()),
+    ("ipv4", |text| text.parse::<Ipv4Addr>().is_ok()),
+    ("ipv6", |text| text.parse::<Ipv6Addr>().is_ok()),
 ];
 
 /// How well the structure of a value matches a schema. It decides which variant of an enum applies.
@@ -76,20 +90,35 @@ impl Outcome {
     }
 }
 
-pub(super) struct TooComplex;
-
 pub(super) struct Check<'a> {
     rules: &'a Rules,
     steps: usize,
     depth: usize,
+    aliases: Aliases<'a>,
+    /// A variant, and a value whose tag counts as an alias of it.
+    renamed: Option<(&'a Value, &'a Value)>,
 }
 
 impl<'a> Check<'a> {
     pub(super) fn new(rules: &'a Rules, size: usize) -> Self {
-        Self { rules, steps: STEPS_PER_BYTE.saturating_mul(size).max(MIN_STEPS), depth: 0 }
+        let steps = STEPS_PER_BYTE.saturating_mul(size).max(MIN_STEPS);
+        Self { rules, steps, depth: 0, aliases: Aliases::default(), renamed: None }
     }
 
-    pub(super) fn visit(&mut self, schema: &Value, value: &Value) -> Result<Outcome, TooComplex> {
+    pub(super) fn run(mut self, request: &'a Value) -> Result<Outcome, TooComplex> {
+        loop {
+            let outcome = self.visit(&self.rules.root, request)?;
+            if !self.aliases.resolve(request, self.rules.read)? {
+                return Ok(outcome);
+            }
+        }
+    }
+
+    fn is_renamed(&self, schema: &Value, value: &Value) -> bool {
+        self.renamed.is_some_and(|renamed| ptr::eq(renamed.0, schema) && ptr::eq(renamed.1, value))
+    }
+
+    fn visit(&mut self, schema: &'a Value, value: &'a Value) -> Result<Outcome, TooComplex> {
         if !schema.is_object() {
             return Ok(Outcome::default());
         }
@@ -106,7 +135,7 @@ impl<'a> Check<'a> {
             let violation = Violation { path: vec![format!(".{name}")], expected: "the name of a variant".to_owned() };
             return Ok(Outcome { fit: Fit::Partial, violation: Some(violation), is_misread: false });
         }
-        if !has_type(schema, value) || has_other_tag(schema, value) {
+        if !has_type(schema, value) || (has_other_tag(schema, value) && !self.is_renamed(schema, value)) {
             return Ok(Outcome { fit: Fit::None, ..Outcome::default() });
         }
         self.depth += 1;
@@ -116,18 +145,25 @@ impl<'a> Check<'a> {
             outcome.add(self.visit(part, value)?);
         }
         for variants in [&schema["oneOf"], &schema["anyOf"]].map(list) {
-            outcome.add(self.visit_variants(variants, value)?);
+            let mut best = self.visit_variants(variants, value)?;
+            if best.fit != Fit::Exact
+                && best.violation.is_none()
+                && !variants.iter().any(|variant| is_named(variant, value))
+            {
+                best = self.visit_renamed(schema, variants, value)?.unwrap_or(best);
+            }
+            outcome.add(best);
         }
         self.depth -= 1;
         Ok(outcome)
     }
 
-    fn visit_variants(&mut self, variants: &[Value], value: &Value) -> Result<Outcome, TooComplex> {
+    fn visit_variants(&mut self, variants: &'a [Value], value: &'a Value) -> Result<Outcome, TooComplex> {
         let mut best: Option<Outcome> = None;
         for (position, variant) in variants.iter().enumerate() {
             let mut outcome = self.visit(variant, value)?;
             outcome.is_misread |= tag_fields(variant.get("properties")).any(|name| value[name] == position);
-            outcome.is_misread &= has_required_fields(variant, value);
+            outcome.is_misread &= self.has_required_fields(variant, value);
             if outcome.is_valid() || outcome.is_misread {
                 return Ok(outcome);
             }
@@ -138,18 +174,45 @@ impl<'a> Check<'a> {
         Ok(best.unwrap_or_default())
     }
 
-    fn visit_own(&mut self, schema: &Value, value: &Value) -> Result<Outcome, TooComplex> {
+    /// Returns the violation of a value that names its variant by an alias. serde does not tell which one that is, so the rules of
+    /// all variants apply that fit best.
+    fn visit_renamed(
+        &mut self,
+        parent: &Value,
+        variants: &'a [Value],
+        value: &'a Value,
+    ) -> Result<Option<Outcome>, TooComplex> {
+        let Value::Object(fields) = value else { return Ok(None) };
+        let mut outcomes = Vec::new();
+        for variant in variants {
+            if tag_fields(variant.get("properties")).any(|name| value[name].is_string()) {
+                let outer = self.renamed.replace((variant, value));
+                outcomes.push(self.visit(variant, value)?);
+                self.renamed = outer;
+            } else if let Some(name) = only_field(variant)
+                && (parent["oneOf"].is_array() || variant["additionalProperties"] == false)
+            {
+                for (alias, content) in fields.iter().filter(|(alias, _)| parent["properties"].get(alias).is_none()) {
+                    let mut outcome = self.visit(&variant["properties"][name], content)?;
+                    outcome.violation.iter_mut().for_each(|violation| violation.path.push(format!(".{alias}")));
+                    outcomes.push(outcome);
+                }
+            }
+        }
+        let strictest = outcomes.into_iter().min_by_key(|outcome| (outcome.fit, outcome.violation.is_none()));
+        Ok(strictest
+            .filter(|outcome| outcome.violation.is_some())
+            .map(|outcome| Outcome { fit: Fit::Partial, ..outcome }))
+    }
+
+    fn visit_own(&mut self, schema: &'a Value, value: &'a Value) -> Result<Outcome, TooComplex> {
         match value {
             Value::Number(number) => Ok(Outcome::of_rule(expected_number(schema, number))),
-            Value::String(text) => {
-                let size = expected_size(schema, ["minLength", "maxLength"], text.chars().count(), "characters");
-                let pattern = || schema["pattern"].as_str().filter(|pattern| !self.rules.matches(pattern, text));
-                Ok(Outcome::of_rule(size.or_else(|| Some(format!("the pattern {}", pattern()?)))))
-            }
+            Value::String(text) => Ok(Outcome::of_rule(self.expected_text(schema, text))),
             Value::Array(items) => self.visit_items(schema, items),
             Value::Object(fields) => {
-                let fit = if has_required_fields(schema, value) { Fit::Exact } else { Fit::Partial };
-                let mut outcome = self.visit_fields(schema, fields)?;
+                let fit = if self.has_required_fields(schema, value) { Fit::Exact } else { Fit::Partial };
+                let mut outcome = self.visit_fields(schema, fields, self.is_renamed(schema, value))?;
                 outcome.fit = outcome.fit.max(fit);
                 Ok(outcome)
             }
@@ -157,7 +220,7 @@ impl<'a> Check<'a> {
         }
     }
 
-    fn visit_items(&mut self, schema: &Value, items: &[Value]) -> Result<Outcome, TooComplex> {
+    fn visit_items(&mut self, schema: &'a Value, items: &'a [Value]) -> Result<Outcome, TooComplex> {
         let mut outcome = Outcome::of_rule(expected_size(schema, ["minItems", "maxItems"], items.len(), "items"));
         let is_set = schema["uniqueItems"] == true;
         if is_set && BTreeSet::from_iter(items.iter().map(Value::to_string)).len() < items.len() {
@@ -177,26 +240,84 @@ impl<'a> Check<'a> {
         Ok(outcome)
     }
 
-    fn visit_fields(&mut self, schema: &Value, fields: &Map<String, Value>) -> Result<Outcome, TooComplex> {
+    fn visit_fields(
+        &mut self,
+        schema: &'a Value,
+        fields: &'a Map<String, Value>,
+        is_renamed: bool,
+    ) -> Result<Outcome, TooComplex> {
         let size = expected_size(schema, ["minProperties", "maxProperties"], fields.len(), "fields");
         let mut outcome = Outcome::of_rule(size);
         for (name, field) in fields {
-            let mut patterns = schema["patternProperties"].as_object().into_iter().flatten();
-            let by_pattern = patterns.find(|(pattern, _)| self.rules.matches(pattern, name)).map(|(_, schema)| schema);
-            let field_schema = schema["properties"].get(name).or(by_pattern);
-            let field_schema = field_schema.unwrap_or_else(|| &schema["additionalProperties"]);
-            if *field_schema == false {
-                outcome.fit = Fit::None;
+            let path = || format!(".{name}");
+            if let Some(known) = schema["properties"].get(name) {
+                if !(is_renamed && known["const"].is_string()) {
+                    outcome.add_part(self.visit(known, field)?, path);
+                }
+                continue;
             }
-            outcome.add_part(self.visit(field_schema, field)?, || format!(".{name}"));
+            let mut is_alias = false;
+            let properties = schema["properties"].as_object().into_iter().flatten();
+            for (absent, known) in properties.filter(|(known, _)| !fields.contains_key(*known)) {
+                self.aliases.note(schema, name, field);
+                if self.aliases.stands_for(schema, name, absent) {
+                    is_alias = true;
+                    outcome.add_part(self.visit(known, field)?, path);
+                }
+            }
+            if !is_alias {
+                outcome.add(self.visit_entry(schema, name, field)?);
+            }
         }
         Ok(outcome)
     }
+
+    /// Visits an entry of a map, or an unknown field.
+    fn visit_entry(&mut self, schema: &'a Value, name: &str, entry: &'a Value) -> Result<Outcome, TooComplex> {
+        let patterns = || schema["patternProperties"].as_object().into_iter().flatten();
+        let by_pattern = patterns().find(|(pattern, _)| self.rules.matches(pattern, name)).map(|(_, schema)| schema);
+        let entry_schema = by_pattern.unwrap_or_else(|| &schema["additionalProperties"]);
+        let mut expected = self.expected_text(&schema["propertyNames"], name);
+        let mut outcome = Outcome::default();
+        if *entry_schema == false {
+            outcome.fit = Fit::None;
+            expected = expected.or_else(|| patterns().next().map(|(pattern, _)| format!("the pattern {pattern}")));
+        }
+        let mut part = Outcome::of_rule(expected.map(|expected| format!("a key with {expected}")));
+        part.add(self.visit(entry_schema, entry)?);
+        outcome.add_part(part, || format!(".{name}"));
+        Ok(outcome)
+    }
+
+    /// Returns `None` if the text is valid.
+    fn expected_text(&self, schema: &Value, text: &str) -> Option<String> {
+        let pattern = || schema["pattern"].as_str().filter(|pattern| !self.rules.matches(pattern, text));
+        let format = || FORMATS.iter().find(|(name, is_valid)| schema["format"] == *name && !is_valid(text));
+        expected_size(schema, ["minLength", "maxLength"], text.chars().count(), "characters")
+            .or_else(|| Some(format!("the pattern {}", pattern()?)))
+            .or_else(|| Some(format!("the format {}", format()?.0)))
+    }
+
+    fn has_required_fields(&self, schema: &Value, value: &'a Value) -> bool {
+        let names = || value.as_object().into_iter().flat_map(Map::keys);
+        let mut required = list(&schema["required"]).iter().filter_map(Value::as_str);
+        required
+            .all(|field| value.get(field).is_some() || names().any(|name| self.aliases.stands_for(schema, name, field)))
+    }
 }
 
-fn has_required_fields(schema: &Value, value: &Value) -> bool {
-    let mut required = list(&schema["required"]).iter().filter_map(Value::as_str);
-    required.all(|name| value.get(name).is_some())
+/// Returns the name of a variant that is an object with one entry.
+fn only_field(variant: &Value) -> Option<&str> {
+    let [Value::String(name)] = list(&variant["required"]) else { return None };
+    (variant["properties"].as_object()?.len() == 1).then_some(name)
+}
+
+/// Returns whether a value has the main name of a variant.
+fn is_named(variant: &Value, value: &Value) -> bool {
+    match tag_fields(variant.get("properties")).next() {
+        Some(tag) => value[tag] == variant["properties"][tag]["const"],
+        None => only_field(variant).is_some_and(|name| value.get(name).is_some()),
+    }
 }
 
 fn has_type(schema: &Value, value: &Value) -> bool {

@@ -50,7 +50,7 @@ pub(super) async fn serve(
     idle_timeout: Duration,
 ) {
     if let Err(error) = configure(&socket) {
-        tracing::debug!(target: TARGET, %error, "cannot set the options of a socket");
+        tracing::debug!(target: TARGET, error = error.to_string(), "cannot set the options of a socket");
     }
     let opened = Instant::now();
     let last_request = Mutex::new(None);

@@ -5,7 +5,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use distribute_http::Empty;
-use kit::log::Log;
 use schemars::JsonSchema;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -104,7 +103,115 @@ async fn each_rule_holds_on_both_sides_of_its_limit() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn rule_that_is_not_enforced_causes_a_warning() {
+async fn rule_holds_under_each_name() {
+    #[derive(Deserialize, JsonSchema)]
+    struct Payment {
+        #[serde(alias = "sum", alias = "value")]
+        #[schemars(range(min = 1))]
+        amount: i64,
+        #[serde(default, alias = "pieces")]
+        #[schemars(range(max = 9))]
+        count: i64,
+    }
+
+    #[derive(Deserialize, JsonSchema)]
+    #[serde(tag = "kind")]
+    enum Tagged {
+        #[serde(alias = "Credit")]
+        Pay(Payment),
+        Wait {
+            #[schemars(range(max = 9))]
+            seconds: u8,
+        },
+    }
+
+    #[derive(Deserialize, JsonSchema)]
+    enum External {
+        #[serde(alias = "Credit")]
+        Pay(Payment),
+        Wait(#[schemars(range(max = 9))] u8),
+    }
+
+    #[derive(Deserialize, JsonSchema)]
+    #[serde(untagged)]
+    enum Either {
+        Pay(Payment),
+        Text(String),
+    }
+
+    #[derive(Deserialize, JsonSchema)]
+    struct Request {
+        #[serde(default, alias = "older")]
+        list: Vec<Payment>,
+        by_number: Option<BTreeMap<u8, Payment>>,
+        tagged: Option<Tagged>,
+        external: Option<External>,
+        either: Option<Either>,
+        #[serde(flatten)]
+        flat: Option<Payment>,
+    }
+
+    let router = bridge(&node().await).call("pay", async |_, _: Request| Ok(())).router();
+    for template in [
+        "{*}",
+        r#"{"list": [{"amount": 1}, {*}]}"#,
+        r#"{"older": [{"value": 1}, {*}]}"#,
+        r#"{"by_number": {"7": {*}}}"#,
+        r#"{"tagged": {"kind": "Pay", *}}"#,
+        r#"{"tagged": {"kind": "Credit", *}}"#,
+        r#"{"external": {"Pay": {*}}}"#,
+        r#"{"external": {"Credit": {*}}}"#,
+        r#"{"either": {*}}"#,
+    ] {
+        for (fields, status) in [
+            (r#""sum": 5000"#, 200),
+            (r#""value": 5000, "pieces": -3, "unknown": -70, "other": 70"#, 200),
+            (r#""sum": -5000"#, 400),
+            (r#""value": 0, "unknown": 1"#, 400),
+            (r#""amount": 1, "pieces": 10"#, 400),
+        ] {
+            let body = template.replace('*', fields);
+            let reply = post(&router, "pay", body.clone()).await;
+            assert_eq!(reply.status, status, "{body}: {reply:?}");
+        }
+    }
+    let unknown: String = (0..5000).map(|number| format!(r#""field{number}": -1, "#)).collect();
+    assert_eq!(post(&router, "pay", format!(r#"{{{unknown} "sum": 1}}"#)).await.status, 200);
+    assert!(
+        post(&router, "pay", format!(r#"{{{unknown} "sum": 0}}"#)).await.message().contains("sum: expected at least 1")
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn formats_and_keys_are_checked() {
+    #[derive(PartialEq, Eq, PartialOrd, Ord, Deserialize, JsonSchema)]
+    struct Code(#[schemars(pattern("^[a-z]+$"))] String);
+
+    #[derive(Deserialize, JsonSchema)]
+    struct Links {
+        typed: Option<url::Url>,
+        #[schemars(url)]
+        plain: Option<String>,
+        #[schemars(ipv4)]
+        address: Option<String>,
+        prices: Option<BTreeMap<Code, u8>>,
+    }
+
+    let router = bridge(&node().await).call("links", async |_, _: Links| Ok(())).router();
+    for (field, valid, invalid) in [
+        ("typed", json!("https://bücher.example/a b"), json!("page")),
+        ("plain", json!("mailto:ann@example.org"), json!("https://")),
+        ("address", json!("10.0.0.1"), json!("10.0.0")),
+        ("prices", json!({ "tea": 1 }), json!({ "Tea": 1 })),
+    ] {
+        assert_eq!(post(&router, "links", json!({ field: valid })).await.status, 200, "{valid}");
+        assert_eq!(post(&router, "links", json!({ field: invalid })).await.status, 400, "{invalid}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+#[should_panic = r#"route "join" has rules that the bridge cannot check: format: "email", pattern: ^(?!root)"#]
+async fn rule_that_cannot_be_checked_is_refused() {
     #[derive(Deserialize, JsonSchema)]
     struct Account {
         #[schemars(email)]
@@ -113,12 +220,13 @@ async fn rule_that_is_not_enforced_causes_a_warning() {
         name: String,
     }
 
-    let node = node().await;
-    let (log, _guard) = Log::capture(tracing::Level::WARN);
-    let _ = bridge(&node).call("order", async |_, _: Order| Ok(())).call("join", async |_, _: Account| Ok(()));
-    let rules: Vec<_> =
-        log.lines().iter().map(|line| format!("{} {}", line.field("route"), line.field("rule"))).collect();
-    assert_eq!(rules, ["join format: \"email\"", "join pattern: ^(?!root)"]);
+    let _ = bridge(&node().await).call("order", async |_, _: Order| Ok(())).call("join", async |_, _: Account| Ok(()));
+}
+
+#[tokio::test(start_paused = true)]
+#[should_panic = "add it with `try_call`"]
+async fn plain_route_with_a_result_is_refused() {
+    let _ = bridge(&node().await).call("pay", async |_, (): ()| Ok(Box::new(Err::<u8, _>("no money".to_owned()))));
 }
 
 #[tokio::test(start_paused = true)]

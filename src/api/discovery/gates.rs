@@ -187,7 +187,7 @@ impl Search {
         let error = self.joins.report().failed().map(|(_, error)| error.clone()).max_by_key(relevance);
         let before = uplink.status.send_replace(UplinkStatus { session: None, error: error.clone() });
         if let Some(error) = error.filter(|error| Some(error) != before.error.as_ref()) {
-            tracing::warn!(target: target::NODE, error = %error.with_cause(), "cannot connect to a gate");
+            tracing::warn!(target: target::NODE, error = error.with_cause(), "cannot connect to a gate");
         }
         self.joins.tried();
     }

@@ -168,7 +168,7 @@ async fn keep_name<M: Message>(
             Err(RegistryError::NotOwner { owner }) => taken_by = owner,
             Err(RegistryError::MailboxClosed(_) | RegistryError::Shutdown) => return,
             Err(error) => {
-                tracing::debug!(target: target::ELECTION, %name, %error, "cannot register singleton")
+                tracing::debug!(target: target::ELECTION, %name, error = error.to_string(), "cannot register singleton")
             }
         }
         shared.in_runtime(|| tokio::time::sleep(RETRY_DELAY)).await;

@@ -99,7 +99,7 @@ impl Presence {
         } else if self.present.insert(guest.clone())
             && let Err(error) = self.groups.join(group(guest), &self.mailbox)
         {
-            tracing::warn!(target: target::NODE, %guest, %error, "cannot join the group of a guest");
+            tracing::warn!(target: target::NODE, %guest, error = error.to_string(), "cannot join the group of a guest");
         }
     }
 

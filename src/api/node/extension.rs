@@ -238,3 +238,8 @@ pub fn has_ended(node: &Node, member: &NodeId) -> bool {
 pub fn is_guest(node: &Node) -> bool {
     node.config().role == Role::Guest
 }
+
+/// Returns the text of an encoder's error without the part that may quote the value.
+pub fn encoder_cause(error: &CodecError) -> String {
+    error.without_values()
+}

@@ -14,6 +14,7 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+pub use self::file::MAX_NODE_FILE;
 use self::file::NodeFile;
 pub use self::names::Setting;
 use self::names::{PREFIX, TOOL_VARIABLES, is_printable};
@@ -44,7 +45,7 @@ impl Settings {
     ) -> Result<Self, SettingsError> {
         let mut settings = Self::default();
         for (name, value) in variables {
-            let Some(setting) = setting_of_variable(&name) else { continue };
+            let Some(setting) = setting_of_variable(&name, &value)? else { continue };
             if let Some(value) = Value::of_variable(setting, value) {
                 settings.variables.insert(setting, value);
             }
@@ -107,14 +108,23 @@ impl Settings {
     }
 }
 
-fn setting_of_variable(name: &OsStr) -> Option<Setting> {
-    let name = values::trim(name.to_str()?);
+fn setting_of_variable(name: &OsStr, value: &OsStr) -> Result<Option<Setting>, SettingsError> {
+    let name = values::trim(name.to_str().unwrap_or_default());
     let setting = Setting::of_name(name);
-    // Kubernetes adds such variables for each service whose name begins with `distribute`.
-    if setting.is_none() && name.starts_with(PREFIX) && !TOOL_VARIABLES.contains(&name) {
+    if setting.is_some() || TOOL_VARIABLES.contains(&name) {
+        return Ok(setting);
+    }
+    if let Some(meant) = Setting::resembling(name).filter(|_| !value.is_empty()) {
+        return Err(SettingsError::new(
+            name.to_owned(),
+            None,
+            format!("there is no such setting; rename it to {meant}"),
+        ));
+    }
+    if name.starts_with(PREFIX) {
         tracing::warn!(target: target::NODE, name = is_printable(name).then_some(name), "unknown setting is ignored");
     }
-    setting
+    Ok(None)
 }
 
 /// Errors of the file show this path, so it must not be the content of a file.

@@ -638,7 +638,7 @@ impl Directory {
             replication::Output::Synced { peer } => self.bootstrap.handle(bootstrap::Input::Synced { peer }, now),
             replication::Output::Acknowledged { .. } => self.check_replication_waits(),
             replication::Output::Violation { peer, violation } => {
-                tracing::debug!(target: "distribute::protocol", %peer, %violation, "replication violation");
+                tracing::debug!(target: "distribute::protocol", %peer, violation = violation.to_string(), "replication violation");
                 self.outputs.push_back(Output::Violation { peer });
             }
         }

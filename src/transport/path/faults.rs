@@ -99,7 +99,7 @@ impl PathFaults {
         let is_logged = is_due(&mut state.logged);
         drop(state);
         if is_logged {
-            tracing::info!(target: "distribute::connection", %error, "packet not sent");
+            tracing::info!(target: "distribute::connection", error = error.to_string(), "packet not sent");
         }
     }
 }

@@ -104,7 +104,7 @@ impl AsyncUdpSocket for RoamingSocket {
     ) -> Poll<io::Result<usize>> {
         while lock(&self.checks).poll_tick(context).is_ready() {
             if let Err(error) = self.follow_host() {
-                tracing::debug!(target: "distribute::node", %error, "cannot change local address");
+                tracing::debug!(target: "distribute::node", error = error.to_string(), "cannot change local address");
             }
         }
         match (self.current().poll_recv(context, buffers, meta), self.previous()) {

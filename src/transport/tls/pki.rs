@@ -52,6 +52,20 @@ impl Pki {
         node: &NodeName,
         now: UnixTime,
     ) -> Result<(Self, Leaf), IdentityError> {
+        let (pki, chain, key) = Self::read(pem)?;
+        let (spki, validity) =
+            pki.verify_own(&chain, cluster, node, now).map_err(|fault| pem.certificate.invalid(fault))?;
+        let key = certified_key(chain, &key).map_err(|fault| pem.key.invalid(fault))?;
+        Ok((pki, Leaf { key: Arc::new(key), spki, validity }))
+    }
+
+    /// Like [`load`](Self::load), for a node that keeps its certificate and its key.
+    pub(super) fn load_without_key(pem: &Pem) -> Result<Self, IdentityError> {
+        Ok(Self::read(pem)?.0)
+    }
+
+    /// Also returns the certificates of this node, and the content of its key file.
+    fn read(pem: &Pem) -> Result<(Self, Vec<CertificateDer<'static>>, Blocks), IdentityError> {
         // OpenSSL also reads revocation lists from the files of certificates, so they apply wherever they are.
         let mut lists = Vec::new();
         let mut read = |source| {
@@ -78,11 +92,7 @@ impl Pki {
         let algorithms = crypto().signature_verification_algorithms;
         let revocations = Revocations::read(lists, &authorities, &intermediates, algorithms)?;
         let is_revoked = revocations.of_authorities(&roots, &authorities);
-        let pki = Self { anchors, authorities, is_revoked, revocations, names: pem.names, algorithms };
-        let (spki, validity) =
-            pki.verify_own(&chain, cluster, node, now).map_err(|fault| pem.certificate.invalid(fault))?;
-        let key = certified_key(chain, &key).map_err(|fault| pem.key.invalid(fault))?;
-        Ok((pki, Leaf { key: Arc::new(key), spki, validity }))
+        Ok((Self { anchors, authorities, is_revoked, revocations, names: pem.names, algorithms }, chain, key))
     }
 
     pub(super) fn names(&self) -> CertificateNames {
@@ -123,7 +133,7 @@ impl Pki {
     ) -> Result<(), AuthError> {
         let Err(error) = self.verify(leaf, rest, now) else { return Ok(()) };
         // A TLS alert cannot carry the reason. Anyone can cause this event, so it is no warning.
-        tracing::debug!(target: "distribute::trust", reason = %self.fault(&error, &[]), "peer certificate rejected");
+        tracing::debug!(target: "distribute::trust", reason = self.fault(&error, &[]).to_string(), "peer certificate rejected");
         Err(match error {
             // A self-signed certificate has no issuer that could be trusted.
             webpki::Error::UnknownIssuer if leaf.issuer() == leaf.subject() => AuthError::InvalidCertificate,

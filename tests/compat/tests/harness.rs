@@ -107,6 +107,8 @@ impl Cluster {
     pub(crate) fn command_at(&self, program: &Path) -> Command {
         let mut command = Command::new(program);
         command.current_dir(self.path()).env_clear();
+        // Some stored cookie files have a passphrase.
+        command.env("DISTRIBUTE_ALLOW_PASSPHRASE", "true");
         command
     }
 

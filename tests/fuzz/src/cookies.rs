@@ -65,7 +65,7 @@ fn load(content: &[u8]) -> Option<String> {
     let mut file = FILE.as_file();
     let written = file.rewind().and_then(|()| file.write_all(content));
     written.and_then(|()| file.set_len(content.len() as u64)).expect("a writable file");
-    let loaded = secret(Cookie::load(FILE.path()))?;
+    let loaded = secret(distribute::__companion::read_cookie(FILE.path(), false, true))?;
     assert!(loaded.len() >= MIN_PASSPHRASE_LEN);
     assert_eq!(secret(Cookie::from_passphrase(&loaded)).as_ref(), Some(&loaded), "a saved secret stays the same");
     Some(loaded)

@@ -4,7 +4,8 @@ use std::path::PathBuf;
 
 use data_encoding::BASE64;
 use distribute::membership::HealthIssue;
-use distribute::{Method, Node};
+use distribute::trust::CertificateNames;
+use distribute::{Identity, Method, Node};
 use kit::ca::{Ca, Signed};
 use kit::log::Log;
 use kit::{World, millis, secs, until};
@@ -20,7 +21,7 @@ const ECHO: Method<u64, u64> = Method::new("echo");
 
 /// A node with a file and an awaited list, and two peers.
 struct Site {
-    _world: World,
+    world: World,
     ca: Ca,
     directory: TempDir,
     a: Node,
@@ -43,7 +44,7 @@ impl Site {
             node.connect(a.name()).await.unwrap();
             peers.push((node, signed));
         }
-        Self { _world: world, ca, directory, a, peers }
+        Self { world, ca, directory, a, peers }
     }
 
     fn write(&self, name: &str, text: &str) -> PathBuf {
@@ -175,12 +176,31 @@ async fn damaged_file_delays_no_change_of_the_other_one() {
 
 /// `EnvironmentFile` turns the relative line of a node file into a variable.
 #[test]
-fn awaited_list_in_the_working_directory_causes_a_warning() {
-    let (log, _capture) = Log::capture(Level::WARN);
+fn relative_variable_needs_its_list() {
     let text = text_of_a(&Ca::root("shop"));
     let directory = tempfile::tempdir().unwrap();
     Node::from_file(write_secret(directory.path(), "a.node", &text)).map(drop).unwrap();
-    Node::from_settings(text.lines().filter_map(|line| line.split_once('='))).map(drop).unwrap();
-    let path = std::path::absolute("revoked.pem").unwrap();
-    assert_eq!(log.only("revocations are expected in the working directory").field("path"), path.display().to_string());
+    let error = Node::from_settings(text.lines().filter_map(|line| line.split_once('='))).unwrap_err().to_string();
+    assert!(error.starts_with("DISTRIBUTE_CRL") && error.contains("absolute path"), "{error}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn lists_of_an_identity_are_watched() {
+    let mut site = Site::new().await;
+    site.a.shutdown().await;
+    site.revoke(&[]);
+    let own = sign(&site.ca, A);
+    let identity = Identity::from_pem_bytes(site.ca.root_pem(), own.chain_pem(), own.key_pem());
+    let identity = identity.crl_file(site.write("other.pem", &site.ca.revoke(&[]))).unwrap();
+    let identity = identity.crl_file(site.directory.path().join("revoked.pem")).unwrap();
+    site.a = start(&site.world, 1, Node::member(A, identity.certificate_names(CertificateNames::Uri))).await;
+    assert_eq!(site.accepted().await, [true, true]);
+
+    site.write("other.pem", "damaged");
+    site.revoke(&[0]);
+    assert_eq!(site.accepted().await, [false, true]);
+    assert!(site.fault().unwrap().contains("other.pem"));
+    site.write("other.pem", &site.ca.revoke(&[]));
+    site.revoke(&[]);
+    assert_eq!((site.accepted().await, site.fault()), ([false, true], None));
 }

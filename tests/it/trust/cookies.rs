@@ -1,5 +1,6 @@
 //! Cookie files as people save them.
 
+use distribute::__companion::read_cookie;
 use distribute::manage::{CookieStep, ManagementClient};
 
 use super::*;
@@ -8,12 +9,12 @@ const GENERATED: &str = "pk1-aaaqeayeaudaocajbifqydiob4ibceqtcqkrmfyydenbwha5dyp
 const PASSPHRASE: &str = "tr\u{e8}s long passphrase 4370";
 const WARNING: &str = "text around the cookie is ignored";
 
-/// Returns the text of the cookie in a file with these bytes, or that of the error.
+/// Returns the text of the cookie or passphrase in a file with these bytes, or that of the error.
 fn load(bytes: impl AsRef<[u8]>) -> Result<String, String> {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("cookie");
     write_private(&path, bytes);
-    Cookie::load(path).map(|cookie| cookie.reveal()).map_err(|error| error.to_string())
+    read_cookie(&path, false, true).map(|cookie| cookie.reveal()).map_err(|error| error.to_string())
 }
 
 /// Returns the results of all constructors that take a text.

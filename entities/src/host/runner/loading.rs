@@ -1,5 +1,6 @@
 //! Activation of an entity from its stored state.
 
+use crate::error::decoder_error;
 use std::time::Duration;
 
 use distribute::__companion::{Loss, report_loss};
@@ -160,7 +161,7 @@ impl Runner<'_> {
             CodecError::Mismatch { ref reason, .. } if !reason.contains("#[serde") => format!(
                 "{error} (a new field needs `#[serde(default)]`, a new name `#[serde(alias)]`, and other edits a new version)"
             ),
-            _ => explain(&error),
+            _ => decoder_error(&error),
         })?;
         let loss =
             if self.host.settings.accepts_newer_state { None } else { (self.host.kind.find_loss)(&envelope, &state) };

@@ -1,5 +1,7 @@
 //! Encoding and saving of the state of a busy entity.
 
+use crate::error::decoder_error;
+use distribute::__companion::encoder_cause;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -87,7 +89,7 @@ impl Runner<'_> {
     }
 
     fn encode(self, state: &State) -> Result<Envelope, String> {
-        let encoded = catch_panic(|| (self.host.kind.encode)(state).map_err(|error| explain(&error)));
+        let encoded = catch_panic(|| (self.host.kind.encode)(state).map_err(|error| encoder_cause(&error)));
         let max = self.host.settings.max_state_size;
         let reason = match encoded.and_then(|encoded| encoded) {
             Ok(envelope) if envelope.body_len() <= max => {
@@ -116,7 +118,7 @@ impl Runner<'_> {
     /// The type may reject a value that it has written. Such a state would be lost at its next load.
     fn check_readable(self, state: &Envelope) -> Result<(), String> {
         let Some(node) = self.host.shards.node.upgrade() else { return Ok(()) };
-        let decode = || (self.host.kind.decode)(state, &node).map(drop).map_err(|error| explain(&error));
+        let decode = || (self.host.kind.decode)(state, &node).map(drop).map_err(|error| decoder_error(&error));
         (catch_panic(decode).and_then(|decoded| decoded))
             .map_err(|reason| format!("the state could not be read again: {reason}"))
     }
@@ -272,7 +274,9 @@ impl Runner<'_> {
 
     fn rejection(self, cause: Cause) -> Rejection {
         match cause {
-            Cause::Fenced => self.host.moved_away(),
+            Cause::Fenced => Rejection::Interrupted(
+                "the change was not saved: its shard has moved to another host, or the store has gone back".to_owned(),
+            ),
             Cause::Conflict => Rejection::Interrupted(format!("the change was not saved: {cause}")),
             Cause::Store(error) => not_saved(&error.to_string()),
         }

@@ -79,7 +79,7 @@ pub(in crate::host) async fn run(host: Arc<Host>) {
                     }
                 }
                 Err(error) => {
-                    return tracing::warn!(target: TARGET, kind, %error, "cannot index the timers of the stored keys");
+                    return tracing::warn!(target: TARGET, kind, error = error.to_string(), "cannot index the timers of the stored keys");
                 }
             }
         }

@@ -52,7 +52,7 @@ impl Task {
         }
         let Some(Record { name, value, .. }) = newest else { return Ok(None) };
         let annex = unseal(&name, &value).unwrap_or_else(|error| {
-            tracing::warn!(target: TARGET, %error, "running jobs of a section are unknown");
+            tracing::warn!(target: TARGET, error = error.to_string(), "running jobs of a section are unknown");
             Annex::default()
         });
         Ok(Some((name, annex)))

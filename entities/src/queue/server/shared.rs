@@ -114,7 +114,7 @@ impl Shared {
         let damage = result.clone().err().filter(|error| error.is_permanent() && self.host.has_lease());
         let before = std::mem::replace(&mut *lock(&self.damage), damage.clone());
         if let (None, Some(error)) = (before, damage) {
-            tracing::error!(target: TARGET, section = %self.key, %error, "section of a queue stopped");
+            tracing::error!(target: TARGET, section = %self.key, error = error.to_string(), "section of a queue stopped");
             self.host.remember("section of a queue stopped", Some(self.key.key()), error);
         }
     }

@@ -1,5 +1,6 @@
 //! One run of a handler.
 
+use crate::error::decoder_error;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -47,7 +48,7 @@ pub(super) async fn supervise(
     let limit = worker.settings.timeout;
     let outcome = match timeout(limit, task.join_next()).await.map(|joined| joined.expect("it has one task")) {
         Ok(Ok(Ok(outcome))) => outcome,
-        Ok(Ok(Err(error))) => Outcome::Undecodable(format!("{UNDECODABLE}: {}", explain(&error))),
+        Ok(Ok(Err(error))) => Outcome::Undecodable(format!("{UNDECODABLE}: {}", decoder_error(&error))),
         // The runtime stops.
         Ok(Err(error)) if error.is_cancelled() => Outcome::FailedWith(Cause::Error, error.to_string()),
         Ok(Err(panic)) => Outcome::FailedWith(Cause::Panic, panic.to_string()),

@@ -4,6 +4,7 @@ use std::convert::Infallible;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 
+use distribute::__companion::{MAX_REVOCATIONS, read_file};
 use tokio_postgres::Socket;
 use tokio_postgres::tls::MakeTlsConnect;
 use tokio_postgres_rustls::MakeRustlsConnect;
@@ -37,7 +38,10 @@ impl MakeTlsConnect<Socket> for Reloading {
     fn make_tls_connect(&mut self, host: &str) -> Result<Self::TlsConnect, Self::Error> {
         let mut loaded = lock(&self.0);
         let Paths { root, revocations, certificate, key } = Paths::of(&loaded.extras);
-        let contents = [root, revocations, certificate, key].map(|path| std::fs::read(path?).ok());
+        let contents = [root, revocations, certificate, key].map(|path| {
+            // A pipe has its content only once.
+            Some(read_file(&path.filter(|path| path.is_file())?, MAX_REVOCATIONS).ok()?.bytes.to_vec())
+        });
         // The roots of the system are in none of these files.
         let has_rejected = loaded.tls.has_rejected.swap(false, Ordering::Relaxed);
         if has_rejected || contents != loaded.contents {

@@ -22,6 +22,7 @@ use x509_cert::der::{Decode, Encode};
 use x509_cert::ext::pkix::name::GeneralName;
 use x509_cert::ext::pkix::{BasicConstraints, NameConstraints, SubjectAltName};
 
+use super::OTHER_MODES;
 use super::tls_files::{Certificate, Paths, Revocations, read_pem};
 use super::url::Extras;
 
@@ -38,8 +39,7 @@ pub(super) struct Tls {
 
 impl Tls {
     pub(super) fn new(extras: &Extras) -> Result<Self, String> {
-        let default = if extras.root_file.as_deref() == Some("system") { "verify-full" } else { "prefer" };
-        let name = extras.ssl_mode.as_deref().unwrap_or(default);
+        let name = extras.ssl_mode.as_deref().unwrap_or("prefer");
         let (mode, fallback) = match name {
             "disable" => (SslMode::Disable, None),
             "allow" => (SslMode::Disable, Some(SslMode::Require)),
@@ -126,9 +126,9 @@ impl Roots {
     fn of_system(revocations: &Revocations) -> Result<Self, String> {
         let certificates = rustls_native_certs::load_native_certs().certs;
         if certificates.is_empty() {
-            return Err(
-                "the system has no certificates of CAs; install them, or name a file in `sslrootcert`".to_owned()
-            );
+            return Err(format!(
+                "the system has no certificates of CAs; install them, or name a file in `sslrootcert`; {OTHER_MODES}"
+            ));
         }
         let mut store = RootCertStore::empty();
         store.add_parsable_certificates(without_revoked(certificates, revocations));

@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use distribute::__companion::{MAX_REVOCATIONS, read_file};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateRevocationListDer, UnixTime};
 use x509_cert::certificate::{CertificateInner, Raw};
@@ -45,7 +46,7 @@ impl Paths {
 
 /// Returns the text without a byte order mark, and without the spaces around its lines.
 pub(super) fn read_pem(path: &Path) -> Result<Vec<u8>, String> {
-    let bytes = std::fs::read(path).map_err(|error| format!("{}: {error}", path.display()))?;
+    let bytes = read_file(path, MAX_REVOCATIONS).map_err(|error| format!("{}: {error}", path.display()))?.bytes;
     let text = String::from_utf8_lossy(&bytes).replace('\u{feff}', "");
     Ok(text.lines().map(str::trim).collect::<Vec<_>>().join("\n").into())
 }
@@ -103,7 +104,7 @@ impl Revocations {
         {
             let issuer = link.tbs_certificate().issuer();
             let reason = if self.lists_for(link).next().is_some() { "expired" } else { "missing" };
-            tracing::warn!(target: TARGET, %issuer, reason, "no current revocation list");
+            tracing::warn!(target: TARGET, issuer = issuer.to_string(), reason, "no current revocation list");
         }
     }
 }

@@ -1,7 +1,10 @@
 //! Connection strings. tokio-postgres parses them, after the parameters that it lacks have been taken out.
 
+use std::net::IpAddr;
+
 use percent_encoding::percent_decode_str;
 use tokio_postgres::Config;
+use tokio_postgres::config::Host;
 
 use crate::error::explain;
 
@@ -34,7 +37,24 @@ pub(super) fn parse(text: &str) -> Result<(Config, Extras), String> {
     if let Some(count) = extras.keepalives_count {
         config.keepalives_retries(count);
     }
+    if extras.root_file.as_deref() == Some("system") || !is_on_this_machine(&config) {
+        extras.ssl_mode.get_or_insert_with(|| "verify-full".to_owned());
+    }
     Ok((config, extras))
+}
+
+/// Returns whether all servers have a socket or a loopback address.
+fn is_on_this_machine(config: &Config) -> bool {
+    let is_loopback = |address: &IpAddr| address.to_canonical().is_loopback();
+    let is_local = |host: &Host| match host {
+        Host::Tcp(name) => name.eq_ignore_ascii_case("localhost") || name.parse().as_ref().is_ok_and(is_loopback),
+        #[cfg(unix)]
+        Host::Unix(_) => true,
+    };
+    match config.get_hostaddrs() {
+        [] => config.get_hosts().iter().all(is_local),
+        addresses => addresses.iter().all(is_loopback),
+    }
 }
 
 fn unquoted(text: &str) -> &str {

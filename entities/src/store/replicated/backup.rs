@@ -36,7 +36,7 @@ pub(super) fn backup(path: &Path, target: &Path) -> Result<BackupInfo, StoreErro
     if let Some(Identity { voter, .. }) = schema::get(&source).map_err(|error| store_error(path, &error))?
         && let Err(error) = receipt::check(path, &source, voter)
     {
-        tracing::warn!(target: TARGET, %error, "backup may lack confirmed writes");
+        tracing::warn!(target: TARGET, error = error.to_string(), "backup may lack confirmed writes");
     }
     let convert = |copy: &Path| {
         // A copy would no longer show that a damaged page hides rows.
@@ -47,7 +47,7 @@ pub(super) fn backup(path: &Path, target: &Path) -> Result<BackupInfo, StoreErro
             StoreError::InvalidLocation(format!("{} has no state yet; back up another voter", path.display()))
         })
     };
-    backup::write(path, target, convert)
+    backup::write(target, convert)
 }
 
 /// Turns a snapshot into a backup, and verifies that as a restore does. Blocks.
@@ -84,8 +84,8 @@ fn connect_to_source(path: &Path) -> Result<Connection, StoreError> {
 }
 
 fn convert(connection: &mut Connection) -> rusqlite::Result<Option<BackupInfo>> {
-    // The copy is deleted after an error, and synced otherwise.
-    connection.execute_batch("PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF")?;
+    // The copy is deleted after an error, and synced otherwise. The log has values that were deleted since.
+    connection.execute_batch("PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF; PRAGMA secure_delete = ON")?;
     let transaction = connection.transaction()?;
     let mut applied: Applied = schema::get(&transaction)?.unwrap_or_default();
     let Some(mut last) = applied.last else { return Ok(None) };

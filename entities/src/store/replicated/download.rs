@@ -36,7 +36,7 @@ pub(super) async fn serve(
     let (sender, mut items) = mpsc::channel(1);
     tokio::spawn(async move {
         if let Err(error) = produce(&client, voter.as_deref(), &sender).await {
-            tracing::warn!(target: TARGET, %error, "cannot send a backup");
+            tracing::warn!(target: TARGET, error = error.to_string(), "cannot send a backup");
             let _ = sender.send(BackupItem::Failed(error)).await;
         }
     });

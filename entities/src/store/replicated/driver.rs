@@ -237,7 +237,7 @@ impl Driver {
         let has_worked = now > self.retry.time + MAX_RETRY_DELAY && self.server.voter().is_some();
         let delay = if has_worked { INTERVAL } else { (2 * self.retry.delay).min(MAX_RETRY_DELAY) };
         self.retry = Retry { time: now + delay, delay };
-        tracing::error!(target: TARGET, %error, ?delay, "voter cannot use its file");
+        tracing::error!(target: TARGET, error = error.to_string(), ?delay, "voter cannot use its file");
         self.server.state().failure = Some(error);
     }
 

@@ -51,7 +51,7 @@ impl Receipt {
     /// A voter also works without a receipt, for example on a full disk.
     pub(super) fn write(&mut self, synced: Commits) {
         if let Err(error) = self.try_write(synced) {
-            tracing::debug!(target: TARGET, path = %self.path.display(), %error, "cannot write the receipt of a commit");
+            tracing::debug!(target: TARGET, path = %self.path.display(), error = error.to_string(), "cannot write the receipt of a commit");
         }
     }
 

@@ -72,7 +72,7 @@ impl Voter {
             }
         };
         if let Err(error) = proposed {
-            tracing::debug!(target: TARGET, ?step, %error, "cannot change the members of the store");
+            tracing::debug!(target: TARGET, ?step, error = error.to_string(), "cannot change the members of the store");
         }
     }
 

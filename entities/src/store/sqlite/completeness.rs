@@ -86,7 +86,7 @@ impl Marker {
         match self.mark(connection, &files.path, room) {
             Ok(()) => self.marked = files.stamp(),
             Err(error) => {
-                tracing::debug!(target: TARGET, %error, "cannot mark the database as incomplete");
+                tracing::debug!(target: TARGET, error = error.to_string(), "cannot mark the database as incomplete");
                 self.failed_at = Some(Instant::now());
             }
         }

@@ -13,6 +13,20 @@ use crate::store::backup_file::with_suffix;
 
 const SUFFIXES: [&str; 2] = ["-wal", "-shm"];
 
+const NETWORK_FILE_SYSTEMS: [&str; 11] = [
+    "afs",
+    "ceph",
+    "cifs",
+    "fuse.gcsfuse",
+    "fuse.glusterfs",
+    "fuse.s3fs",
+    "fuse.sshfs",
+    "lustre",
+    "nfs",
+    "nfs4",
+    "smb3",
+];
+
 /// Number of symbolic links that Linux follows in one path.
 const MAX_LINKS: usize = 40;
 
@@ -79,7 +93,13 @@ pub(crate) fn separation(path: &Path) -> Option<String> {
         && !database.metadata().is_ok_and(|database| has_content(&database));
     let path = path.display();
     let log = log.display();
-    if is_mount_point(&database) {
+    let mounts = fs::read("/proc/self/mountinfo").unwrap_or_default();
+    let (is_mount_point, file_system) = mount_of(&String::from_utf8_lossy(&mounts), &database).unzip();
+    if let Some(file_system) = file_system.filter(|name| NETWORK_FILE_SYSTEMS.contains(&name.as_str())) {
+        Some(format!(
+            "{path} is on a network file system ({file_system}), where SQLite loses changes; move it to a local disk"
+        ))
+    } else if file.is_some() && is_mount_point == Some(true) {
         Some(format!("{path} is mounted alone, so its volume lacks {log}; mount the directory of the file instead"))
     } else if file.is_some_and(|file| link_count(&file) > 1) {
         Some(format!("{path} has several hard links, and each name gets another log; remove the other links"))
@@ -92,19 +112,18 @@ pub(crate) fn separation(path: &Path) -> Option<String> {
     }
 }
 
-/// Only Linux can mount a single file. Its device tells nothing, because overlayfs also gives files other devices.
-fn is_mount_point(file: &Path) -> bool {
-    let Ok(mounts) = fs::read("/proc/self/mountinfo") else { return false };
-    let mut escaped = Vec::new();
-    for &byte in file.as_os_str().as_encoded_bytes() {
-        match byte {
-            b' ' | b'\t' | b'\n' | b'\\' => escaped.extend(format!("\\{byte:03o}").bytes()),
-            _ => escaped.push(byte),
-        }
-    }
-    let mut mount_points =
-        mounts.split(|byte| *byte == b'\n').filter_map(|line| line.split(|byte| *byte == b' ').nth(4));
-    file.is_file() && mount_points.any(|mount_point| mount_point == escaped)
+/// Returns whether a file is mounted alone, and the type of its file system. The format is in proc_pid_mountinfo(5).
+///
+/// The device of a file tells nothing, because overlayfs also gives files other devices.
+fn mount_of(mounts: &str, file: &Path) -> Option<(bool, String)> {
+    // The directory of a new file may be a link too.
+    let file = file.parent()?.canonicalize().ok()?.join(file.file_name()?);
+    file.ancestors().find_map(|place| {
+        let text = place.to_string_lossy();
+        let escaped = text.replace('\\', r"\134").replace(' ', r"\040").replace('\t', r"\011").replace('\n', r"\012");
+        let line = mounts.lines().rfind(|line| line.split(' ').nth(4) == Some(&escaped))?;
+        Some((place == file, line.split_once(" - ")?.1.split(' ').next()?.to_owned()))
+    })
 }
 
 /// Returns the path of a file that belongs to a database. All paths of the database lead to the same one, as in SQLite.
@@ -158,5 +177,23 @@ pub(crate) fn file_error(path: &Path, error: &io::Error) -> StoreError {
         io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => StoreError::Full(reason),
         io::ErrorKind::PermissionDenied | io::ErrorKind::ReadOnlyFilesystem => StoreError::Denied(reason),
         _ => StoreError::InvalidLocation(reason),
+    }
+}
+
+#[cfg(all(test, unix))]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn innermost_and_latest_mount_counts() {
+        let directory = tempfile::tempdir().unwrap();
+        let root = directory.path().canonicalize().unwrap();
+        let shown = root.display();
+        let mounts = format!(
+            "1 0 8:1 / {shown} rw - ext4 /dev/a rw\n2 1 0:9 / {shown} rw shared:1 - nfs4 h:/ rw\n\
+             3 2 8:1 /a {shown}/a\\040b rw - xfs /dev/b rw"
+        );
+        assert_eq!(mount_of(&mounts, &root.join("a")), Some((false, "nfs4".to_owned())));
+        assert_eq!(mount_of(&mounts, &root.join("a b")), Some((true, "xfs".to_owned())));
     }
 }

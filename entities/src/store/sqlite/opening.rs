@@ -3,6 +3,7 @@
 use std::fs::File;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
+use std::sync::Mutex;
 use std::time::Duration;
 
 use rusqlite::config::DbConfig;
@@ -52,6 +53,9 @@ pub(crate) fn connect_checked(path: &Path, if_missing: IfMissing) -> Result<Conn
     }
     let failed = |error| open_error(path, &error);
     let size = files::size_at_rest(path).unwrap_or(0);
+    if if_missing == IfMissing::Create {
+        create_private(path);
+    }
     let connection = connect(path, if_missing).map_err(failed)?;
     // SQLite would fill the last page with zeros.
     let page_sizes = column::<u32>(&connection, "PRAGMA page_size").map_err(failed)?;
@@ -59,6 +63,17 @@ pub(crate) fn connect_checked(path: &Path, if_missing: IfMissing) -> Result<Conn
         return Err(StoreError::InvalidContent(format!("{}: file is malformed or truncated", path.display())));
     }
     Ok(connection)
+}
+
+/// SQLite would let all users read a new database. Its log gets the same mode. Errors are left to SQLite.
+fn create_private(path: &Path) {
+    // Closing a file releases the locks of all threads on it, so none may connect meanwhile.
+    static CREATION: Mutex<()> = Mutex::new(());
+    let _creation = crate::lock(&CREATION);
+    let mut options = File::options();
+    #[cfg(unix)]
+    std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
+    drop(options.write(true).create_new(true).open(beside(path, "")));
 }
 
 pub(crate) fn connect(path: &Path, if_missing: IfMissing) -> rusqlite::Result<Connection> {

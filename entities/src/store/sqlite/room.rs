@@ -128,7 +128,7 @@ impl Room {
     /// Fills the reserve as far as the disk allows. A store without one can still be read.
     pub(crate) fn prepare(&self, connection: &Connection) -> Result<(), StoreError> {
         if let Err(error) = self.refill(self.debt(self.pages(connection)?)) {
-            tracing::warn!(target: TARGET, path = %self.reserve.path.display(), %error, "cannot reserve disk space");
+            tracing::warn!(target: TARGET, path = %self.reserve.path.display(), error = error.to_string(), "cannot reserve disk space");
         }
         Ok(())
     }

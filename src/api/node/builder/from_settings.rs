@@ -12,6 +12,7 @@ use crate::config::Config;
 use crate::error::{ConfigError, SettingsError};
 use crate::event_log::target;
 use crate::id::NodeName;
+use crate::identity::allows_passphrase;
 
 impl Node {
     /// Returns a builder with the settings in the environment, so that one program runs on any host. The node follows the
@@ -47,14 +48,16 @@ impl Node {
     /// | `DISTRIBUTE_MEMORY_BUDGET_MIB` | [`Config::memory_budget`], in MiB. |
     /// | `DISTRIBUTE_MANAGEMENT` | [`Config::management`]: `true` or `false`. Only with the feature `macros`. |
     /// | `DISTRIBUTE_COOKIE_FILE`, `DISTRIBUTE_COOKIE` | The path of the [`Cookie`](crate::Cookie), or its text. Beside certificates, it is a second factor. |
+    /// | `DISTRIBUTE_ALLOW_PASSPHRASE` | `true` accepts a passphrase in place of a generated cookie. |
     /// | `DISTRIBUTE_CA`, `DISTRIBUTE_CA_BASE64` | The trusted authorities of an [`Identity`](crate::Identity): the path of a PEM or DER file, or the base64 of that file. |
     /// | `DISTRIBUTE_NODE_CERT`, `DISTRIBUTE_NODE_CERT_BASE64` | The certificate of the node, in the same forms. |
     /// | `DISTRIBUTE_NODE_KEY`, `DISTRIBUTE_NODE_KEY_BASE64` | Its private key, in the same forms. |
-    /// | `DISTRIBUTE_CRL`, `DISTRIBUTE_CRL_BASE64` | [Revocation lists](crate::Identity::crl_file), in the same forms. If both are set, both apply, and the file need not exist yet. |
+    /// | `DISTRIBUTE_CRL`, `DISTRIBUTE_CRL_BASE64` | [Revocation lists](crate::Identity::crl_file), in the same forms. If both are set, both apply, and the file need not exist yet, unless a variable names it with a relative path. |
     /// | `DISTRIBUTE_CERT_NAMES` | [How certificates name their nodes](crate::trust::CertificateNames): `uri` (the default), `host` or `any`. |
     /// | `DISTRIBUTE_SHARED_SECRETS` | `true` accepts files with secrets that other users can read, as Kubernetes mounts them. |
     ///
-    /// Another variable that begins with `DISTRIBUTE_` causes a warning, except for those of the tool.
+    /// A variable that nearly has one of these names is an error. Another one that begins with `DISTRIBUTE_` causes a warning, except
+    /// for those of the tool.
     ///
     /// # Node files
     /// A node file has the same names, in lines of `NAME=value`. It can contain its credentials, so that it is the only file
@@ -99,12 +102,14 @@ impl Node {
         Self::from_settings(std::env::vars_os())
     }
 
-    /// Returns a builder with the settings of a [node file](Self::from_env). It ignores the environment.
+    /// Returns a builder with the settings of a [node file](Self::from_env). It ignores the environment, except for
+    /// `DISTRIBUTE_ALLOW_PASSPHRASE`.
     ///
     /// # Errors
     /// The errors of [`Node::from_env`].
     pub fn from_file(path: impl AsRef<Path>) -> Result<NodeBuilder, SettingsError> {
-        Settings::read(Some(path.as_ref()), &mut std::iter::empty())?.builder()
+        let allowed = allows_passphrase().then(|| (Setting::AllowPassphrase.name().into(), "true".into()));
+        Settings::read(Some(path.as_ref()), &mut allowed.into_iter())?.builder()
     }
 
     /// Like [`Node::from_env`], with pairs of names and values instead of the environment. Use it in tests, for your own

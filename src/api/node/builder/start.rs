@@ -12,6 +12,7 @@ use super::credentials::{Identify, NodeCredentials};
 use super::{MAX_ADVERTISED_ADDRESSES, MAX_SCOPES, NodeBuilder, invalid_name};
 use crate::api::discovery::{self, Joins, Seed, Seeds};
 use crate::api::node::handle::Node;
+use crate::api::node::settings::renewal::Renewal;
 #[cfg(feature = "tunnel")]
 use crate::api::node::tunnel::TunnelOptions;
 use crate::api::registry::{self, ConflictPolicy, NameFilter};
@@ -92,7 +93,7 @@ pub(super) async fn run(mut builder: NodeBuilder) -> Result<Node, StartError> {
     let (bind_options, run_options) = check(builder)?;
     let resources = bind(bind_options, &run_options).await?;
     let node = spawn(resources, run_options);
-    if let Some(renewal) = renewal {
+    if let Some(renewal) = renewal.map(|renewal| *renewal).or_else(|| Renewal::of_lists(&node.shared().tls)) {
         renewal.spawn(node.shared().clone());
     }
     #[cfg(feature = "macros")]
@@ -240,7 +241,7 @@ async fn after_stopping_nodes<T>(config: &Config, take: impl Fn() -> Result<T, S
             Err(error) if may_be_freed && is_in_use(&error) => error,
             taken => return taken,
         };
-        tracing::debug!(target: target::NODE, %error, "start waits for a stopping node");
+        tracing::debug!(target: target::NODE, error = error.to_string(), "start waits for a stopping node");
         if timeout_at(deadline, stopping.changed()).await.is_err() {
             return Err(error);
         }

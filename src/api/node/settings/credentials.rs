@@ -10,7 +10,7 @@ use super::values::Value;
 use super::{Setting, Settings};
 use crate::error::{IdentityError, SettingsError};
 use crate::event_log::target;
-use crate::identity::{CertificateNames, Cookie, Identity, MAX_PEM, Pem, PemText};
+use crate::identity::{CertificateNames, Cookie, Identity, MAX_PEM, Pem, PemText, read_cookie};
 
 /// A credential, which one setting has as a path and another one as its content.
 #[derive(Clone, Copy)]
@@ -47,14 +47,17 @@ impl Settings {
     /// Reads the cookie.
     pub fn cookie(&self) -> Result<Option<Cookie>, SettingsError> {
         self.check_single_source()?;
+        let is_shared = self.shares_secrets()?;
+        let allows_passphrase = self.flag(Setting::AllowPassphrase)?.unwrap_or(false);
         let cookie = match self.source(COOKIE)? {
             None => return Ok(None),
-            Some(Source::Path(value)) if self.shares_secrets()? => read_file(value, |path| Cookie::load_shared(path)),
-            Some(Source::Path(value)) => read_file(value, |path| Cookie::load(path)),
+            Some(Source::Path(value)) => read_file(value, |path| read_cookie(path, is_shared, allows_passphrase)),
             Some(Source::Content(value)) => {
-                Cookie::from_setting(value.text()?.as_bytes(), &value.place()).map_err(|error| match error {
-                    IdentityError::InvalidCookie { reason, .. } => value.invalid(reason),
-                    error => value.invalid(error),
+                Cookie::from_setting(value.text()?.as_bytes(), &value.place(), allows_passphrase).map_err(|error| {
+                    match error {
+                        IdentityError::InvalidCookie { reason, .. } => value.invalid(reason),
+                        error => value.invalid(error),
+                    }
                 })
             }
         };
@@ -102,13 +105,7 @@ impl Settings {
     pub(super) fn log_awaited_list(&self) {
         let Some(value) = self.get(Setting::Crl) else { return };
         let Some(path) = value.path().ok().filter(|path| !path.exists()) else { return };
-        let path = path.display();
-        if value.is_relative_variable() {
-            let hint = "give DISTRIBUTE_CRL an absolute path, or name the node file in DISTRIBUTE_NODE_FILE";
-            tracing::warn!(target: target::TRUST, %path, hint, "revocations are expected in the working directory");
-        } else {
-            tracing::info!(target: target::TRUST, %path, "revocations are expected in this file");
-        }
+        tracing::info!(target: target::TRUST, path = %path.display(), "revocations are expected in this file");
     }
 
     /// Returns the files from which certificates and revocation lists come.
@@ -121,9 +118,17 @@ impl Settings {
     pub(super) fn revocations(&self) -> Result<Vec<PemText>, SettingsError> {
         let mut lists = Vec::from_iter(self.get(Setting::CrlBase64).map(decode).transpose()?);
         if let Some(value) = self.get(Setting::Crl) {
+            let is_missing = matches!(value.path()?.try_exists(), Ok(false));
+            // This is the line of a node file that has become a variable. Nobody would copy a list to that place.
+            if is_missing && value.is_relative_variable() {
+                return Err(value.invalid(format_args!(
+                    "the working directory has no such file, so the node would miss all revocations; give this variable an \
+                     absolute path, or name the node file in {} instead of reading it as variables",
+                    Setting::NodeFile
+                )));
+            }
             // Beside a list in the settings, the file only brings later revocations.
-            let is_awaited = !lists.is_empty() && matches!(value.path()?.try_exists(), Ok(false));
-            if !is_awaited {
+            if !is_missing || lists.is_empty() {
                 lists.push(read_file(value, PemText::read_revocations)?);
             }
         }

@@ -1,21 +1,18 @@
 //! The lines of a node file.
 
 use std::collections::{BTreeMap, HashMap};
-use std::fs::File;
-use std::io::Read;
 use std::path::Path;
 use std::sync::Arc;
-
-use zeroize::Zeroizing;
 
 use super::names::{PREFIX, Setting, TOOL_VARIABLES, is_printable};
 use super::values::{Origin, Value, trim};
 use crate::error::SettingsError;
 use crate::event_log::target;
-use crate::identity::{access_of_others, contains_generated, decode_text};
+use crate::identity::{contains_generated, decode_text, files};
+use crate::util::text::shell_word;
 
 /// Maximum size of a node file, in bytes.
-const MAX_FILE_SIZE: u64 = 1 << 20;
+pub const MAX_NODE_FILE: u64 = 1 << 20;
 
 pub(super) struct NodeFile {
     pub(super) path: Arc<Path>,
@@ -29,15 +26,7 @@ impl NodeFile {
         let failed = |reason: String| SettingsError::new(format!("node file {}", path.display()), None, reason);
         let unreadable = |error| failed(format!("cannot read it: {error}"));
         let absolute: Arc<Path> = std::path::absolute(path).map_err(unreadable)?.into();
-        let file = File::open(path).map_err(unreadable)?;
-        let exposed_mode = access_of_others(&file).map_err(unreadable)?;
-        // Reserve enough capacity, because growing would leave copies of the secret in memory.
-        let size = file.metadata().map_err(unreadable)?.len().min(MAX_FILE_SIZE);
-        let mut bytes = Zeroizing::new(Vec::with_capacity(size as usize + 64));
-        file.take(MAX_FILE_SIZE + 1).read_to_end(&mut bytes).map_err(unreadable)?;
-        if bytes.len() as u64 > MAX_FILE_SIZE {
-            return Err(failed(format!("it has more than {MAX_FILE_SIZE} bytes")));
-        }
+        let files::Content { bytes, exposed_mode } = files::read(path, MAX_NODE_FILE).map_err(unreadable)?;
         let text = decode_text(&bytes).ok_or_else(|| failed("it is not UTF-8".to_owned()))?;
         let values = parse(&absolute, &text)?;
         Ok(Self { path: absolute, values, exposed_mode })
@@ -60,7 +49,7 @@ pub(super) fn exposure(path: &Path, mode: u32) -> String {
     format!(
         "other users can access this secret (mode {mode:o}); run `chmod 600 {}`, or for a secret with a fixed mode set \
          {}=true, or the tool's --shared-secrets",
-        path.display(),
+        shell_word(path),
         Setting::SharedSecrets
     )
 }

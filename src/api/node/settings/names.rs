@@ -51,6 +51,7 @@ settings! {
     Management = "DISTRIBUTE_MANAGEMENT",
     Cookie = "DISTRIBUTE_COOKIE",
     CookieFile = "DISTRIBUTE_COOKIE_FILE",
+    AllowPassphrase = "DISTRIBUTE_ALLOW_PASSPHRASE",
     Ca = "DISTRIBUTE_CA",
     CaBase64 = "DISTRIBUTE_CA_BASE64",
     NodeCert = "DISTRIBUTE_NODE_CERT",
@@ -66,6 +67,24 @@ settings! {
 impl Setting {
     pub(super) fn of_name(name: &str) -> Option<Self> {
         Self::ALL.iter().copied().find(|setting| setting.name() == name)
+    }
+
+    /// Returns the setting of which an unknown name is probably a misspelling.
+    pub(super) fn resembling(name: &str) -> Option<Self> {
+        // Kubernetes adds such variables for each service.
+        if name.ends_with("_PORT") || name.len() > MAX_PRINTED_LEN {
+            return None;
+        }
+        let name = name.to_ascii_uppercase();
+        let stem = ["_FILE", "_PATH"].into_iter().find_map(|suffix| name.strip_suffix(suffix)).unwrap_or(&name);
+        let distances = [&*name, stem].into_iter().flat_map(|name| {
+            Self::ALL.iter().map(move |setting| (strsim::osa_distance(name, setting.name()), *setting))
+        });
+        let is_near =
+            |(edits, setting): &(usize, Self)| *edits <= 1 + usize::from(setting.name().len() >= PREFIX.len() + 8);
+        // `DISTRIBUTE_COOKIE` takes no path.
+        let meant = distances.filter(is_near).min()?.1;
+        Some(if meant == Self::Cookie && stem != name { Self::CookieFile } else { meant })
     }
 }
 

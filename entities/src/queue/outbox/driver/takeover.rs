@@ -35,7 +35,7 @@ impl Outbox {
                 Ok(()) => scanned = epochs,
                 Err(StoreError::Unsupported(_)) => sleep(PAUSE_AFTER_REFUSAL).await,
                 Err(error) if error.is_permanent() => {
-                    tracing::warn!(target: TARGET, kind = self.kind, %error, "cannot read the outbox");
+                    tracing::warn!(target: TARGET, kind = self.kind, error = error.to_string(), "cannot read the outbox");
                     sleep(PAUSE_AFTER_REFUSAL).await;
                 }
                 Err(_) => sleep(PAUSE_AFTER_FAILURE).await,

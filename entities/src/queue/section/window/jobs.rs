@@ -217,7 +217,7 @@ impl Window {
     }
 
     fn end_job(&mut self, worker: WorkerId, position: Position, cause: Repetition, now: Millis) {
-        tracing::debug!(target: TARGET, window = self.name, position, ?worker, %cause, "job ends without a result");
+        tracing::debug!(target: TARGET, window = self.name, position, ?worker, cause = cause.to_string(), "job ends without a result");
         self.retries.on_lost(position, self.backlog.get_mut(position), cause, now);
         if self.holders.remove_job(worker, position) {
             self.place(position, now);
