@@ -8,7 +8,6 @@ use distribute::Bytes;
 use distribute::message::Envelope;
 
 use super::Host;
-use crate::error::explain;
 use crate::key::Key;
 use crate::shards::inspection::{KeyInfo, KeyRequest};
 

@@ -3,8 +3,8 @@
 use std::assert_matches;
 
 use distribute::Node;
-use distribute_entities::store::{Store, export, import};
-use distribute_entities::{Entities, HostError, MemoryStore, RemoteStore, TransferError};
+use distribute_entities::store::{Store, TransferError, export, import};
+use distribute_entities::{Entities, HostError, MemoryStore, RemoteStore};
 use kit::{ip, secs};
 use tokio::time::sleep;
 

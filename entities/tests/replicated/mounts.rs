@@ -5,7 +5,6 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use distribute_entities::{ReplicatedStore, SqliteStore};
-use kit::log::Log;
 
 use crate::files::{rejection, stopped_voter};
 use crate::site::{Mode, get, put};

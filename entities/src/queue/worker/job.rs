@@ -13,7 +13,6 @@ use tokio::time::timeout;
 use tracing::Instrument;
 
 use super::{Handler, Worker};
-use crate::error::explain;
 use crate::queue::cause::{Cause, UNDECODABLE};
 use crate::queue::item::Item;
 use crate::queue::job::{Decided, Decision};
