@@ -10,17 +10,21 @@ ARG PACKAGE
 ARG OPTIONS="--package $PACKAGE"
 WORKDIR /source
 COPY . .
-RUN --mount=type=cache,target=/usr/local/cargo/registry --mount=type=cache,target=/source/target \
-    cargo build --locked --release $OPTIONS && cp target/release/$PACKAGE /usr/local/bin/
+# Cargo compares the times of files, so the cache would give an older checkout the program of a newer one.
+RUN --mount=type=cache,target=/usr/local/cargo/registry --mount=type=cache,target=/source/target,sharing=locked \
+    find . -path ./target -prune -o -type f -exec touch {} + && \
+    cargo build --locked --release $OPTIONS && cargo build --locked --release --package distribute-cli && \
+    cp target/release/$PACKAGE target/release/distribute /usr/local/bin/
 
 FROM debian:trixie-slim
 ARG PACKAGE
-# curl runs the health check. Tunnels and PostgreSQL need the certificates for TLS.
+# curl is for requests by hand. Tunnels and PostgreSQL need the certificates for TLS.
 RUN apt-get update && apt-get install --yes --no-install-recommends ca-certificates curl && rm -rf /var/lib/apt/lists/*
 RUN useradd --uid 10001 --create-home $PACKAGE
 # A new volume gets the owner of this directory.
 RUN install --directory --owner 10001 /var/lib/$PACKAGE
-COPY --from=build /usr/local/bin/$PACKAGE /usr/local/bin/
+# `distribute ready` is the health check.
+COPY --from=build /usr/local/bin/$PACKAGE /usr/local/bin/distribute /usr/local/bin/
 # The entry point cannot contain a variable.
 RUN ln --symbolic $PACKAGE /usr/local/bin/entry-point
 USER 10001

@@ -9,15 +9,15 @@ x-node: &node
   restart: unless-stopped
   stop_grace_period: 20s
   healthcheck:
-    test: [CMD, curl, --fail, --silent, "http://localhost:8080/readyz"]
+    test: [CMD, distribute, ready]
     interval: 5s
 
 x-environment: &environment
   DISTRIBUTE_SEEDS: node1,node2,node3
   # A majority, so that two nodes become ready without the third.
   DISTRIBUTE_BOOTSTRAP_EXPECT: "2"
-  VOTERS: shop@node1,shop@node2,shop@node3
-  VOTE_DIR: /var/lib/gateway
+  DISTRIBUTE_VOTERS: shop@node1,shop@node2,shop@node3
+  DISTRIBUTE_VOTE_DIR: /var/lib/gateway
 
 # The first node creates the file with the cookie in the volume `cluster`. Each node has its own volume for its votes.
 services:

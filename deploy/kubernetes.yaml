@@ -102,15 +102,12 @@ spec:
             # A majority of the replicas, so that they become ready while one is missing.
             - name: DISTRIBUTE_BOOTSTRAP_EXPECT
               value: "2"
-            - name: VOTERS
+            - name: DISTRIBUTE_VOTERS
               value: shop@gateway-0.$(DOMAIN),shop@gateway-1.$(DOMAIN),shop@gateway-2.$(DOMAIN)
-            - name: VOTERS_VERSION
+            - name: DISTRIBUTE_VOTERS_VERSION
               value: "1"
-            - name: VOTE_DIR
+            - name: DISTRIBUTE_VOTE_DIR
               value: /var/lib/gateway
-            # Memory that other nodes can fill. The limit of the container must also cover the application.
-            - name: DISTRIBUTE_MEMORY_BUDGET_MIB
-              value: "256"
             - name: DISTRIBUTE_COOKIE_FILE
               value: /run/secrets/gateway/cookie
             # With `fsGroup`, the group can read the secret.

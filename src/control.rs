@@ -248,7 +248,7 @@ impl NodeTask {
             }
             Output::Event(event) => self.on_member_change(event),
             Output::Publication { from, topic, body } => self.shared.publications.deliver(from, &topic, body),
-            Output::Superseded { by } => self.check_superseded(by),
+            Output::Superseded { by } => self.check_superseded(by, false),
             Output::GenerationRaised { id } => {
                 tracing::warn!(target: target::NODE, node = %id, "clock was behind; node continues with a new generation");
                 *self.shared.id.write().unwrap_or_else(PoisonError::into_inner) = id.clone();

@@ -150,6 +150,8 @@ pub(crate) struct Shared {
     pub(crate) stalls: Mutex<Vec<Weak<StallReport>>>,
     /// Has a further reference for each part of another crate that keeps the node from serving.
     pub(crate) impediments: Arc<()>,
+    /// Whether the program has begun to wait for the end of the node.
+    pub(crate) has_program_started: std::sync::atomic::AtomicBool,
     pub(crate) wakefulness: pauses::Wakefulness,
     /// Members that an operation could not dial, and that have had no connection since.
     pub(crate) unreached: Mutex<Vec<path_faults::FailedDial>>,

@@ -6,6 +6,7 @@ pub(crate) mod clock;
 pub(crate) mod coop;
 pub(crate) mod handoff;
 pub(crate) mod line;
+pub(crate) mod memory;
 pub(crate) mod random;
 #[cfg(feature = "_recorders")]
 pub(crate) mod recorders;

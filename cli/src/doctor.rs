@@ -103,7 +103,8 @@ async fn examine(
         if cluster.forwarder(name).is_none()
             && let Err(error) = cluster.node.connect(name).timeout(cluster.timeout).await
         {
-            return (false, Err(unreachable_member(cluster, access, name, &error).await));
+            let is_dead = members.iter().any(|member| member.id.name() == name && member.state == MemberState::Dead);
+            return (false, Err(unreachable_member(cluster, access, name, is_dead, &error).await));
         }
         let report = report(cluster, name).await;
         let is_reachable = !matches!(report, Err(Unanswered::NotForwarded(..) | Unanswered::Failed(_)));
@@ -296,12 +297,13 @@ fn state(member: &Member, is_reachable: bool) -> Option<Finding> {
     }
 }
 
+const DUPLICATES: &str = "distribute_duplicate_nodes_rejected_total";
 const REJECTED: &str = "distribute_connections_rejected_total";
 
 /// Counters that only faults increase, with their causes.
 const SIGNS: [(&str, &str, &str, &str); 3] = [
     (
-        "distribute_duplicate_nodes_rejected_total",
+        DUPLICATES,
         "duplicate-name",
         "another process tried to use the name of a live node",
         "Give each process its own name. The events of this member show the name.",
@@ -327,7 +329,11 @@ fn condition(name: &NodeName, report: &Report) -> Vec<Finding> {
     let mut add = |severity, cause, text: String, advice: &str| {
         findings.push(Finding::new(severity, cause, name, text, advice));
     };
-    if !info.ready {
+    if !info.ready && metrics.get(DUPLICATES).is_some_and(|count| *count > 0.0) {
+        let advice =
+            "Give each process its own name. Replicas can share one without a host, as in DISTRIBUTE_NODE_NAME=shop.";
+        add(Problem, "duplicate-name", "it is not ready, and another process has its name".to_owned(), advice);
+    } else if !info.ready {
         let text = "it is not ready: it waits for the names and groups of the cluster".to_owned();
         let advice = "Check its seeds. A new cluster waits for all of them, or for the number of nodes in \
                       DISTRIBUTE_BOOTSTRAP_EXPECT or `NodeBuilder::bootstrap_expect`.";

@@ -299,6 +299,15 @@ DISTRIBUTE_NODE_FILE names it. The documentation of `Node::from_env` lists all i
 
 With both --authority and --cookie-file, the node needs the cookie as a second factor.";
 
+pub(crate) const READY: &str = "\
+It asks only the node of the variables or of the node file, on this machine. That node is
+serving once it has joined its cluster and its program awaits `Node::stopped` or
+`Node::run_until_signal`, and until it drains. With a replicated store, that must work too.
+
+With certificates, pass the file of `distribute node new --tool` with --node-file, and the
+address of the node with --node. With port 0, also pass --node. An outbound-only node
+accepts no connection, so its program must report `Node::is_serving` itself.";
+
 pub(crate) const RELAY: &str = "\
 The relay is an ordinary member without an application. It is fully trusted, so keep the
 directory of the authority off its machine.
@@ -324,8 +333,9 @@ that URL must call `listen_for_tunnels`, for which a loopback address is enough 
 pub(crate) const OPTION_NODE_FILE: &str = "\
 Node file with the addresses and credentials of the cluster. [env: DISTRIBUTE_NODE_FILE]
 
-The tool also reads the variables of `Node::from_env`, which override the lines of the
-file. Without --node, it connects to the node of these settings, or else to its seeds.
+Without this option, the tool reads the variables of `Node::from_env`. With it, only
+DISTRIBUTE_SHARED_SECRETS and DISTRIBUTE_ALLOW_PASSPHRASE apply, except for `relay`.
+Without --node, it connects to the node of these settings, or else to its seeds.
 
 It uses their cookie. It uses their name and certificate only if their role is `tool`, as
 in the file from `distribute node new --tool`.";

@@ -24,6 +24,7 @@ mod keys;
 mod node_files;
 mod output;
 mod queues;
+mod ready;
 mod relay;
 mod remove;
 mod services;
@@ -34,11 +35,12 @@ mod top;
 
 use std::process::ExitCode;
 
-use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
+use clap::{Arg, ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
+use distribute::node::stop_signal;
 
 use crate::access::Access;
 use crate::cluster::Cluster;
-use crate::output::{Failure, INTERRUPTED, Output, USAGE};
+use crate::output::{FAILED, Failure, INTERRUPTED, Output, USAGE, explain};
 
 #[derive(Parser)]
 #[command(name = "distribute", version, about = "Shows and changes clusters of the Rust library distribute.")]
@@ -220,6 +222,9 @@ enum Command {
         /// Examines only these nodes, and prints how they are connected to each other. The default is all members.
         nodes: Vec<String>,
     },
+    /// Exits with 0 if the node of this environment is serving. Use it as a readiness probe.
+    #[command(after_long_help = help::READY)]
+    Ready,
     /// Creates an authority for certificates. Needs no cluster.
     #[command(subcommand)]
     Authority(node_files::AuthorityCommand),
@@ -291,6 +296,7 @@ impl Command {
         matches!(
             self,
             Self::Call(_)
+                | Self::Ready
                 | Self::Keys { .. }
                 | Self::Entity { .. }
                 | Self::DeadLetters(_)
@@ -307,7 +313,11 @@ impl Command {
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> ExitCode {
-    let matches = Arguments::command().get_matches();
+    // An empty variable counts as unset, as it does for a node.
+    let is_empty = |name: &std::ffi::OsStr| std::env::var(name).is_ok_and(|value| access::trimmed(&value).is_empty());
+    let without_empty =
+        |option: Arg| if option.get_env().is_some_and(is_empty) { option.env(None::<&str>) } else { option };
+    let matches = Arguments::command().mut_args(without_empty).get_matches();
     let Arguments { access, json, command } =
         Arguments::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     let output = Output { json };
@@ -336,6 +346,7 @@ async fn run(mut access: Access, command: Command, matches: &ArgMatches, output:
             clap_complete::generate(shell, &mut Arguments::command(), "distribute", &mut script);
             return output.text(&String::from_utf8_lossy(&script));
         }
+        Command::Ready => return ready::run(&access, output).await,
         Command::Doctor { nodes } => return doctor::run(&access, &nodes, output).await,
         Command::Trust { new_cookie_file, ignore_dead } => {
             return change::trust(&access, &new_cookie_file, ignore_dead, output).await;
@@ -343,6 +354,7 @@ async fn run(mut access: Access, command: Command, matches: &ArgMatches, output:
         _ => {}
     }
     let cluster = Cluster::connect(&access).await?;
+    let signal = stop_signal().map_err(|error| Failure::Failed(FAILED, explain(&error)))?;
     let mut joined = None;
     let is_endless = matches!(command, Command::Top(_) | Command::Subscribe(_) | Command::Events { follow: true, .. });
     let work = async {
@@ -379,6 +391,7 @@ async fn run(mut access: Access, command: Command, matches: &ArgMatches, output:
             Command::ForceLeave { nodes } => remove::force_leave(&cluster, &nodes, output).await,
             Command::Trust { .. }
             | Command::Doctor { .. }
+            | Command::Ready
             | Command::Cookie(_)
             | Command::Guest(_)
             | Command::Authority(_)
@@ -391,7 +404,7 @@ async fn run(mut access: Access, command: Command, matches: &ArgMatches, output:
     };
     let done = tokio::select! {
         done = work => done,
-        _ = tokio::signal::ctrl_c() => {
+        () = signal => {
             if is_endless { Ok(()) } else { Err(Failure::Failed(INTERRUPTED, "interrupted".to_owned())) }
         }
     };

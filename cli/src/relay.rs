@@ -1,11 +1,11 @@
 //! The command that runs a member without an application, through which nodes behind NATs reach each other.
 
 use std::ffi::OsString;
-use std::net::{IpAddr, SocketAddr, UdpSocket};
+use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
 use clap::{ArgMatches, Args};
-use distribute::__companion::{Setting, Settings};
+use distribute::__companion::{Setting, Settings, receives_at};
 use distribute::node::NodeBuilder;
 use distribute::{Node, NodeName};
 use serde_json::json;
@@ -60,9 +60,10 @@ impl Relay {
     }
 }
 
-/// Returns the address that a relay binds if this machine lacks the one in its name. Most clouds translate the public address.
+/// Returns the address that a relay binds if this machine lacks the one in its name. Unlike other nodes, it also does so for a
+/// private address.
 pub(crate) fn address_of_relay(name: &NodeName) -> Option<SocketAddr> {
-    let is_foreign = name.host().parse::<IpAddr>().is_ok_and(|ip| UdpSocket::bind((ip, 0)).is_err());
+    let is_foreign = name.host().parse::<IpAddr>().is_ok_and(|ip| !receives_at(ip));
     is_foreign.then(|| all_addresses(name.port()))
 }
 

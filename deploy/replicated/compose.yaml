@@ -12,13 +12,13 @@ x-node: &node
   restart: unless-stopped
   stop_grace_period: 20s
   healthcheck:
-    test: [CMD, curl, --fail, --silent, "http://127.0.0.1:8080/readyz"]
+    test: [CMD, distribute, ready, --cookie-file, replicated-auction-data/cookie]
     interval: 5s
     timeout: 2s
     start_period: 10m
 
 x-environment: &environment
-  VOTERS: auction@node1,auction@node2,auction@node3
+  DISTRIBUTE_VOTERS: auction@node1,auction@node2,auction@node3
   STORE_FILE: /var/lib/replicated-auction/auctions.db
   HTTP_ADDRESS: 0.0.0.0:8080
   # Without it, the nodes create no empty store, even if all volumes are lost.

@@ -77,7 +77,7 @@ spec:
               value: auction-nodes.$(NAMESPACE).svc
             - name: DISTRIBUTE_NODE_NAME
               value: auction@$(POD_NAME).$(DOMAIN)
-            - name: VOTERS
+            - name: DISTRIBUTE_VOTERS
               value: auction@auction-0.$(DOMAIN),auction@auction-1.$(DOMAIN),auction@auction-2.$(DOMAIN)
             - name: STORE_FILE
               value: /var/lib/auction/auctions.db

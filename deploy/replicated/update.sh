@@ -89,7 +89,7 @@ update_dns
 wait_for "${pods[@]}"
 check "the restore of a backup"
 
-five=$(variables auction-0 | grep ^VOTERS=)$(printf ",auction@auction-%d.$service.prod.svc" 3 4)
+five=$(variables auction-0 | grep ^DISTRIBUTE_VOTERS=)$(printf ",auction@auction-%d.$service.prod.svc" 3 4)
 create_pod auction-3 "$five"
 create_pod auction-4 "$five"
 update_dns

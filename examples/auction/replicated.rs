@@ -4,7 +4,7 @@
 //! Environment variables:
 //!
 //! - `DISTRIBUTE_NODE_NAME` or `DISTRIBUTE_NODE_FILE`: runs only this node until SIGTERM, with the settings of `Node::from_env`.
-//! - `VOTERS`: names, separated by commas. The default has `a`, `b` and `c` on the ports 4371 to 4373 of 127.0.0.1.
+//! - `DISTRIBUTE_VOTERS`: names, separated by commas. The default has `a`, `b` and `c` on the ports 4371 to 4373 of 127.0.0.1.
 //! - `FIRST_START`: `true` lets the node create an empty store.
 //! - `HTTP_ADDRESS`: the default is `127.0.0.1:8081`. Further processes take the next ports, unless the port is 0.
 //! - `STORE_FILE`: by default, it and the cookie are created below `DATA_DIR`, which is `replicated-auction-data`.
@@ -71,7 +71,7 @@ async fn run() -> Result<(), BoxError> {
             );
         }
     }
-    let mut voters = settings::list("VOTERS", NodeName::parse)?;
+    let mut voters = settings::list("DISTRIBUTE_VOTERS", NodeName::parse)?;
     if voters.is_empty() {
         voters = LOCAL_VOTERS.into_iter().map(NodeName::parse).collect::<Result<_, _>>()?;
     }
@@ -103,7 +103,6 @@ async fn serve(site: &Site) -> Result<(), BoxError> {
         Entities::<auction::Auction>::new(&node).host(store.clone()).show_state().wait_for_store().await?;
         Ok::<_, BoxError>(store)
     };
-    stop = futures_util::future::select(stop, node.stopped().boxed()).map(drop).boxed();
     if std::env::args_os().any(|argument| argument == CHILD) {
         stop = futures_util::future::select(stop, stop::end_of_input().boxed()).map(drop).boxed();
     }
@@ -111,6 +110,7 @@ async fn serve(site: &Site) -> Result<(), BoxError> {
         store = start => {
             let router = http::router(&node, store?).route("/readyz", readiness(node.clone()));
             println!("{name} serves http://{} in process {}", listener.local_addr()?, std::process::id());
+            let stop = futures_util::future::select(stop, node.stopped().boxed()).map(drop);
             distribute_http::serve(listener, router, stop).await;
         }
         () = &mut stop => {}

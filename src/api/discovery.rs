@@ -136,6 +136,10 @@ impl Seed {
     pub(crate) fn is_address_of(&self, name: &NodeName) -> bool {
         *self == Self::address_of(name)
     }
+
+    pub(crate) fn without_name(self) -> Self {
+        if let Self::Node(name) = &self { Self::address_of(name) } else { self }
+    }
 }
 
 impl FromStr for Seed {
@@ -258,8 +262,11 @@ impl fmt::Debug for Seeds {
 /// Maximum number of seeds in one round. If there are more, a random selection is used.
 const MAX_SEEDS: usize = 64;
 
-/// Maximum number of concurrent dials.
-const MAX_CONCURRENT_DIALS: usize = 4;
+/// Number of dials that start at once.
+const CONCURRENT_DIALS: usize = 4;
+
+/// Time without a result after which a further dial starts, so that silent seeds do not delay a live one.
+const HEAD_START: Duration = Duration::from_millis(50);
 
 /// First delay between rounds while no member is found. It doubles up to `reconnect_interval`.
 const FIRST_DELAY: Duration = Duration::from_secs(1);
@@ -474,8 +481,9 @@ impl Round {
 
     /// Returns the next result: the seed, the node found there, and whether there is a session with it.
     async fn next(&mut self) -> Option<(Seed, Option<NodeName>, bool)> {
+        let mut room = CONCURRENT_DIALS;
         loop {
-            while self.dials.len() < MAX_CONCURRENT_DIALS
+            while self.dials.len() < room
                 && let Some(seed) = self.seeds.next()
             {
                 if let Seed::Node(name) = &seed
@@ -487,9 +495,12 @@ impl Round {
                 let is_alias = self.aliases.contains(&seed);
                 self.dials.spawn(dial_seed(self.shared.clone(), self.joins.clone(), seed, is_alias));
             }
-            match self.dials.join_next().await? {
-                Ok(dialled) => return Some(dialled),
-                Err(_) => continue,
+            tokio::select! {
+                biased;
+                dialled = self.dials.join_next() => if let Ok(dialled) = dialled? {
+                    return Some(dialled);
+                },
+                () = tokio::time::sleep(HEAD_START), if self.seeds.len() > 0 => room = self.dials.len() + 1,
             }
         }
     }

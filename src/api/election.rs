@@ -77,6 +77,11 @@ impl Voters {
         voters
     }
 
+    /// Returns the names, for example for the replicated store of `distribute-entities`.
+    pub fn names(&self) -> &[NodeName] {
+        &self.names
+    }
+
     fn parse(&mut self, names: impl IntoIterator<Item = impl IntoNodeName>) -> Vec<NodeName> {
         let names: Result<_, _> = names.into_iter().map(IntoNodeName::into_node_name).collect();
         names.unwrap_or_else(|error| {

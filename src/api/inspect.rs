@@ -158,6 +158,9 @@ impl InspectionClient {
     }
 }
 
+/// Returns the reason why a platform should not count the node as working.
+pub const READINESS: Method<(), Option<String>> = Method::new("distribute.inspection.readiness");
+
 /// Serves the inspection of a member, on the member itself or on its gate.
 pub(crate) async fn serve(member: &Node, node: &Node) {
     let is_on_gate = node.config().role.is_restricted();
@@ -172,6 +175,8 @@ pub(crate) async fn serve(member: &Node, node: &Node) {
     let other = inspector.clone();
     let _ = node.handle(Signature::LIST, move |request| ready(other.signatures(&request)));
     let other = inspector.clone();
+    let asked = inspector.clone();
+    let _ = node.handle(READINESS, move |()| ready(asked.obstacle().map(str::to_owned)));
     let _ = node.handle(InspectionClient::METHODS, move |request| ready(inspector.methods(&request)));
     let _ = node.handle(InspectionClient::SCOPES, move |()| ready(other.begin_call().names.scopes()));
 }
@@ -199,6 +204,20 @@ impl Inspector {
     fn begin_call(&self) -> Arc<Shared> {
         self.calls.handled.fetch_add(self.member_of_gate.is_none().into(), Ordering::Relaxed);
         self.shared.upgrade().expect("a running handler keeps the state of its node")
+    }
+
+    fn obstacle(&self) -> Option<&'static str> {
+        let shared = self.begin_call();
+        let Some(node) = self.node.upgrade() else { return Some("is stopping") };
+        if !node.is_ready() {
+            Some("waits for its cluster")
+        } else if !shared.has_program_started.load(Ordering::Relaxed) {
+            Some("is starting: its program awaits neither `Node::stopped` nor `Node::run_until_signal` yet")
+        } else if !node.is_serving() {
+            Some("is stopping, or its replicated store does not work")
+        } else {
+            None
+        }
     }
 
     async fn count_forwarded<R>(&self, call: impl IntoFuture<Output = Result<R, CallError>>) -> Result<R, String> {

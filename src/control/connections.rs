@@ -177,7 +177,9 @@ impl NodeTask {
             && self.node.membership().members().nth(1).is_some()
         {
             let own = self.shared.id();
-            self.check_superseded(NodeId::new(own.name().clone(), live));
+            // The peer has found the successor alive. Nobody can dial it to check that again.
+            let is_certain = self.shared.flags.not_dialable;
+            self.check_superseded(NodeId::new(own.name().clone(), live), is_certain);
         }
     }
 

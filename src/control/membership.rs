@@ -109,14 +109,14 @@ impl NodeTask {
 
     /// Handles a report that a newer generation of this node's name is alive. Checks whether it is, and stops this node
     /// if so.
-    pub(super) fn check_superseded(&mut self, by: NodeId) {
-        if self.is_checking_superseded {
+    pub(super) fn check_superseded(&mut self, by: NodeId, is_certain: bool) {
+        if self.is_checking_superseded && (!is_certain || self.shared.lifecycle.is_shutting_down()) {
             return;
         }
         self.is_checking_superseded = true;
         let shared = self.shared.clone();
         self.tasks.spawn_boxed(async move {
-            if !crate::connection::establish::is_superseded(shared.clone()).await {
+            if !is_certain && !crate::connection::establish::is_superseded(shared.clone()).await {
                 // The newer generation has ended, or never existed.
                 return shared.command(MemberCommand::NotSuperseded);
             }

@@ -183,6 +183,7 @@ pub(crate) fn start(start: NodeParts) -> Arc<Shared> {
         lifecycle: Arc::default(),
         stalls: Mutex::default(),
         impediments: Arc::default(),
+        has_program_started: false.into(),
         wakefulness: Wakefulness::new(clock),
         losses: Losses::default(),
         unreached: Mutex::default(),

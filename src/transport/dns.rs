@@ -43,7 +43,7 @@ pub(crate) struct Resolver {
 }
 
 impl Resolver {
-    pub(super) fn new(network: Network) -> Self {
+    pub(crate) fn new(network: Network) -> Self {
         Self { network, late: Arc::default() }
     }
 

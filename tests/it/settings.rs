@@ -10,7 +10,8 @@ use std::path::{Path, PathBuf};
 
 use distribute::error::SettingsError;
 use distribute::node::NodeBuilder;
-use distribute::{Config, Cookie, Node};
+use distribute::rpc::ServiceHandle;
+use distribute::{Config, Cookie, Group, Node};
 use kit::World;
 use kit::log::Log;
 use kit::{ip, secs, within};
@@ -270,4 +271,106 @@ fn only_a_path_may_have_other_bytes_than_utf8() {
     };
     with_name("a@h".into()).map(drop).unwrap();
     assert_eq!(with_name(other.clone()).unwrap_err().to_string(), "DISTRIBUTE_NODE_NAME: the value is not UTF-8");
+}
+
+#[tokio::test(start_paused = true)]
+async fn replicas_share_all_their_settings() {
+    let world = World::new(1);
+    let shared = [("NODE_NAME", "shop"), ("DNS", "shop"), ("BOOTSTRAP_EXPECT", "2")];
+    let first = start(&world, 1, builder(&shared).unwrap()).await;
+    world.network.set_dns("shop", &[ip(1), ip(2)]);
+    let second = start(&world, 2, builder(&shared).unwrap()).await;
+    within(secs(5), first.ready()).await.unwrap();
+    assert_eq!([first.name().as_str(), second.name().as_str()], ["shop@10.0.0.1:4370", "shop@10.0.0.2:4370"]);
+
+    let voter = builder(&[("NODE_NAME", "shop"), ("VOTE_DIR", "votes")]).unwrap();
+    let error = voter.network(&world.network.host(ip(3))).start().await.unwrap_err();
+    assert!(format!("{error:?}").contains("a voter needs a name that stays"), "{error:?}");
+}
+
+#[tokio::test]
+async fn name_has_loopback_only_for_seeds_on_loopback() {
+    let node = builder(&[("NODE_NAME", "shop:0"), ("SEEDS", "127.0.0.1:9")]).unwrap().start().await.unwrap();
+    assert_eq!((node.name().host(), node.local_addr().ip().is_loopback()), ("127.0.0.1", true));
+    node.shutdown().await;
+}
+
+#[tokio::test]
+async fn only_a_missing_public_address_is_replaced_by_all() {
+    // It has no seeds, so it sends nothing.
+    let node = builder(&[("NODE_NAME", "cloud@203.0.113.10:0")]).unwrap().start().await.unwrap();
+    assert!(node.local_addr().ip().is_unspecified());
+    node.shutdown().await;
+    for name in ["a@10.255.255.77:0", "a@100.100.255.77:0", "a@[fd00:77::77]:0"] {
+        let error = builder(&[("NODE_NAME", name)]).unwrap().start().await.unwrap_err();
+        assert!(error.to_string().contains("cannot bind"), "{error}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn silent_seeds_do_not_delay_a_live_one() {
+    for seed in 0..8 {
+        let world = World::new(seed);
+        let _live = start(&world, 1, builder(&[]).unwrap()).await;
+        let seeds: Vec<_> = (100..120).chain([1]).map(|host| ip(host).to_string()).collect();
+        let settings = [("NODE_NAME", "b@10.0.0.2"), ("SEEDS", &seeds.join(",")), ("BOOTSTRAP_EXPECT", "2")];
+        within(secs(2), start(&world, 2, builder(&settings).unwrap()).await.ready()).await.unwrap();
+    }
+}
+
+/// The recipe of the guide.
+#[tokio::test(start_paused = true)]
+async fn calls_to_a_group_follow_the_leader() {
+    const LEADERS: Group<()> = Group::new("leaders");
+
+    #[distribute::service]
+    trait Leading {
+        #[idempotent]
+        async fn host(&self) -> u8;
+    }
+
+    struct Leader(u8);
+
+    impl Leading for Leader {
+        async fn host(&self) -> u8 {
+            self.0
+        }
+    }
+
+    let world = World::new(1);
+    let shared =
+        [("SEEDS", "10.0.0.1,10.0.0.2"), ("BOOTSTRAP_EXPECT", "3"), ("VOTERS", "a@10.0.0.1,a@10.0.0.2,a@10.0.0.3")];
+    let directories = [(); 3].map(|()| tempfile::tempdir().unwrap());
+    let (elected, mut leaders) = tokio::sync::mpsc::unbounded_channel();
+    for (host, directory) in (1..).zip(&directories) {
+        let own = [("NODE_NAME", &*format!("a@{}", ip(host))), ("VOTE_DIR", directory.path().to_str().unwrap())];
+        let node = start(&world, host, builder(&[&shared[..], &own].concat()).unwrap()).await;
+        let election = node.election("leader", node.voters().unwrap()).await.unwrap();
+        let elected = elected.clone();
+        tokio::spawn(async move {
+            let lead = |_| async {
+                elected.send(host).unwrap();
+                let service = node.serve(LeadingServer::new(Leader(host))).in_group(LEADERS).await.unwrap();
+                let _until_lost = std::mem::DropGuard::new(service, ServiceHandle::stop);
+                std::future::pending::<()>().await;
+            };
+            election.while_leading(lead).await
+        });
+    }
+    let caller = start(&world, 9, builder(&[&shared[..2], &[("NODE_NAME", "caller")]].concat()).unwrap()).await;
+    assert!(caller.voters().unwrap_err().to_string().starts_with("DISTRIBUTE_VOTERS: it is not set"));
+    let client = LeadingClient::new(&caller, LEADERS);
+    let first = leaders.recv().await.unwrap();
+    assert_eq!(client.host().await, Ok(first));
+
+    world.network.freeze(ip(first));
+    let running = tokio::spawn(client.host().into_future());
+    let second = leaders.recv().await.unwrap();
+    assert_eq!(within(secs(1), client.host().into_future()).await, Ok(second));
+    assert_eq!(within(secs(1), running).await.unwrap(), Ok(second));
+    world.network.thaw(ip(first));
+    for _ in 0..100 {
+        tokio::time::sleep(kit::millis(100)).await;
+        assert_eq!(client.host().await, Ok(second));
+    }
 }

@@ -3,6 +3,7 @@
 use std::assert_matches;
 
 use distribute::error::StopError;
+use distribute::node::NodeBuilder;
 use distribute::{Cookie, Node};
 use kit::World;
 use kit::{secs, within};
@@ -22,11 +23,16 @@ async fn node_that_its_program_stops_has_no_error() {
 
 #[tokio::test(start_paused = true)]
 async fn superseded_node_names_its_successor() {
+    supersede(|builder| builder).await;
+    supersede(NodeBuilder::outbound_only).await;
+}
+
+async fn supersede(with_role: fn(NodeBuilder) -> NodeBuilder) {
     let world = World::new(1);
     let seed = world.builder("seed", 1).start().await.unwrap();
     let twin = |host| {
         world.network.set_dns("pod", &[kit::ip(host)]);
-        world.builder_named("twin@pod", kit::ip(host)).join(seed.name())
+        with_role(world.builder_named("twin@pod", kit::ip(host)).join(seed.name()))
     };
     let old = twin(2).start().await.unwrap();
     old.ready().await.unwrap();
@@ -85,6 +91,27 @@ mod processes {
             };
             node.before_drain(hook).unwrap();
         }
+        if behaviour == "late" {
+            let signal = distribute::node::stop_signal().unwrap();
+            println!("\nnode {}", node.name());
+            signal.await;
+            return node.run_until_signal().await.unwrap();
+        }
+        if behaviour == "working" {
+            let (drains, mut jobs) = tokio::sync::mpsc::channel::<tokio::sync::oneshot::Sender<()>>(1);
+            let hook = async move |_| {
+                let (done, is_done) = tokio::sync::oneshot::channel();
+                drains.send(done).await.unwrap();
+                is_done.await.unwrap();
+            };
+            node.before_drain(hook).unwrap();
+            let running = node.run(async {
+                jobs.recv().await.unwrap().send(()).unwrap();
+                Err::<(), Box<dyn std::error::Error>>("the shutdown has ended the work".into())
+            });
+            println!("\nnode {}", node.name());
+            return running.await.unwrap();
+        }
         let running = node.run_until_signal();
         println!("\nnode {}", node.name());
         match running.await {
@@ -113,8 +140,10 @@ mod processes {
 
     #[tokio::test]
     async fn signal_lets_the_node_leave_its_cluster() {
-        for signal in [Signal::TERM, Signal::INT] {
-            let (child, peer) = start("waiting").await;
+        let cases =
+            [("waiting", Signal::TERM), ("waiting", Signal::INT), ("late", Signal::TERM), ("working", Signal::TERM)];
+        for (behaviour, signal) in cases {
+            let (child, peer) = start(behaviour).await;
             let name = child.name.clone();
             send(&child, signal);
             assert!(exit_status(child).await.success());

@@ -135,7 +135,7 @@ def free_port():
 def check_voters(program, data):
     """Each fault reaches the leader, because that keeps leading until it is its turn."""
     names = [f"{local}@127.0.0.1:{free_port()}" for local in "abc"]
-    site = ["env", f"VOTERS={','.join(names)}", f"DATA_DIR={data}", "HTTP_ADDRESS=127.0.0.1:0", program]
+    site = ["env", f"DISTRIBUTE_VOTERS={','.join(names)}", f"DATA_DIR={data}", "HTTP_ADDRESS=127.0.0.1:0", program]
     starting = [Voter(site, name, is_first_start=True) for name in names]
     voters = [voter.await_start() for voter in starting]
     load = Load(voters)

@@ -58,7 +58,7 @@ within 20 "d is ready" responds d "$readiness" 200
 said d 'node=shop@127.0.1.4:4370' || fail "d has another name"
 kill -TERM "${pid[d]}"
 wait "${pid[d]}" || fail "d ended with $?"
-for setting in DISTRIBUTE_BOOTSTRAP_EXPECT=three DISTRIBUTE_SEEDS=a:b HTTP_ADDRESS=$'\xff' VOTERS=shop DISTRIBUTE_BIND=any; do
+for setting in DISTRIBUTE_BOOTSTRAP_EXPECT=three DISTRIBUTE_SEEDS=a:b HTTP_ADDRESS=$'\xff' DISTRIBUTE_VOTERS=shop DISTRIBUTE_BIND=any; do
     gateway d 127.0.1.4 "$setting"
     within 20 "d rejects $setting" said d "error: ${setting%%=*}: "
     ! wait "${pid[d]}" || fail "d ended without an error"

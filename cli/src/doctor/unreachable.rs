@@ -26,8 +26,14 @@ pub(super) async fn unreachable_member(
     cluster: &Cluster,
     access: &Access,
     name: &NodeName,
+    is_dead: bool,
     error: &ConnectError,
 ) -> Finding {
+    // A platform removes the DNS name together with the container.
+    if is_dead && matches!(error, ConnectError::NoAddress(_) | ConnectError::LookupFailed { .. }) {
+        let advice = "Start the process. `distribute force-leave` removes a dead member.";
+        return Finding::new(Problem, NOT_RUNNING, name, "it is dead, and its host has no address", advice);
+    }
     let finding = unreachable(access, &name.into(), error).await;
     if !matches!(error, ConnectError::Timeout(_)) {
         return finding;

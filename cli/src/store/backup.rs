@@ -7,7 +7,6 @@ use std::time::Instant;
 
 use distribute::NodeName;
 use distribute::error::CallError;
-use distribute::node::stop_signal;
 use distribute_entities::__private::{BACKUP, BACKUP_INTERVAL, BackupFile, BackupItem, FaultKind, Overview, Role};
 use serde::Serialize;
 use sha2::{Digest, Sha256};
@@ -15,7 +14,7 @@ use sha2::{Digest, Sha256};
 use super::survey_all;
 use crate::access::Access;
 use crate::cluster::{Cluster, Unanswered};
-use crate::output::{FAILED, Failure, INTERRUPTED, Output, USAGE, duration, size, warn};
+use crate::output::{FAILED, Failure, Output, USAGE, duration, size, warn};
 
 #[derive(Serialize)]
 struct Backup {
@@ -55,13 +54,7 @@ pub(super) async fn run(
     target: &Path,
     output: &Output,
 ) -> Result<(), Failure> {
-    // Without a handler, the signal of a scheduler would leave the partial file.
-    let stop = stop_signal().map_err(|error| Failure::Failed(FAILED, error.to_string()))?;
-    let backup = tokio::select! {
-        biased;
-        _ = stop => return Err(Failure::Failed(INTERRUPTED, "interrupted".to_owned())),
-        backup = fetch_from_any(access, cluster, joined, target) => backup?,
-    };
+    let backup = fetch_from_any(access, cluster, joined, target).await?;
     output.line(&backup, |Backup { file, node, size: bytes, term, index }| {
         format!("wrote {file} from {node}: {}, term {term}, index {index}", size(*bytes))
     })

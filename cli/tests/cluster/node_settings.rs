@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use distribute::Cookie;
+use distribute::{Cookie, Node};
 use kit::ports::reserve_address;
 
 use crate::Cluster;
@@ -74,4 +74,55 @@ fn cookie_can_be_created_before_the_node_file() {
     assert_eq!(cluster.run_with(&[("NODE_FILE", "a.node")], "cookie new other").0, 0);
     let (status, text) = cluster.run_with(&[("NODE_FILE", "a.node")], "members");
     assert!(status == 2 && text.contains("a.node: cannot read it"), "{text}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn node_is_ready_from_the_end_of_its_start_to_its_drain() {
+    let cluster = Cluster::new();
+    let address = reserve_address([127, 0, 0, 1]);
+    let (name, cookie) = (format!("shop:{}", address.port()), cluster.file("cookie"));
+    let seed = address.to_string();
+    let settings = [("NODE_NAME", &*name), ("SEEDS", &seed), ("COOKIE_FILE", cookie.to_str().unwrap()), ("NODE", "")];
+    let assert_ready = |status, part: &str| {
+        let (found, text) = cluster.run_with(&settings, "--timeout 20 ready");
+        assert!(found == status && text.contains(part), "{found}: {text}");
+    };
+    let variables = settings.map(|(name, value)| (format!("DISTRIBUTE_{name}"), value));
+    let node = Node::from_settings(variables).unwrap().start().await.unwrap();
+    node.ready().await.unwrap();
+    assert_ready(1, "is starting");
+    assert!(futures_util::FutureExt::now_or_never(node.stopped()).is_none());
+    assert_ready(0, "is serving");
+    let other = [("NODE_NAME", &*name.replace("shop", "desk")), settings[2]];
+    assert!(cluster.run_with(&other, "--timeout 20 ready").1.contains("another node responds"));
+    node.drain().await;
+    assert_ready(1, "draining");
+    node.shutdown().await;
+}
+
+#[test]
+fn node_file_option_ignores_the_variables_of_a_node() {
+    let mut cluster = Cluster::new();
+    let a = cluster.add("a@127.0.0.1:0", "").name.to_string();
+    std::fs::write(cluster.file("tool.node"), format!("DISTRIBUTE_SEEDS={a}\nDISTRIBUTE_COOKIE_FILE=cookie\n"))
+        .unwrap();
+    let variables = [("CLUSTER", "other"), ("COOKIE_FILE", "missing"), ("NAME", ""), ("GUEST", "")];
+    let (status, text) = cluster.run_with(&variables, "--timeout 20 --node-file tool.node members");
+    assert_eq!(status, 0, "{text}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn doctor_names_replicas_with_one_name_first() {
+    let cluster = Cluster::new();
+    let addresses = [(); 2].map(|()| reserve_address([127, 0, 0, 1]));
+    let mut twins = Vec::new();
+    for own in addresses {
+        let builder = Node::member(format!("shop@{}", addresses[0]), Cookie::load(cluster.file("cookie")).unwrap());
+        let builder = builder.bind(own).join(addresses[0].to_string()).join(addresses[1].to_string());
+        twins.push(builder.bootstrap_expect(2).start().await.unwrap());
+    }
+    kit::until("the twins have met", || twins[0].stats().events.duplicate_nodes_rejected > 0).await;
+    let (status, text) =
+        cluster.run_with(&[("COOKIE_FILE", "cookie")], &format!("--timeout 20 -n {} doctor", addresses[0]));
+    assert!(status == 1 && text.starts_with("problem: duplicate-name") && !text.contains("seeds"), "{text}");
 }

@@ -182,6 +182,8 @@ async fn state_that_is_too_large_or_unreadable_is_not_saved() {
     assert_fails(odd.fill(1 << 20).await, Effect::Unknown, "not saved: state has 1048584 bytes, at most 1048576");
     assert_fails(odd.nest(100).await, Effect::Unknown, "not saved: cannot encode the state: value is nested");
     assert_fails(odd.spoil().await, Effect::Unknown, "not saved: the state could not be read again");
+    // The text of the type's own error may quote a value.
+    assert!(!odd.spoil().await.unwrap_err().to_string().contains("spoilt"));
     assert_eq!(odd.fill(1).await, Ok(1_000_000));
     assert_eq!(odd.names(0, 0, 0, 0).await, Err(CallError::Panicked));
     assert_eq!(odd.names(1, 2, 3, 4).await, Ok([1, 2, 3, 4]));

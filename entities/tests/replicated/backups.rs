@@ -128,3 +128,16 @@ async fn backup_is_rejected_beside_the_log_of_an_earlier_file_but_not_beside_its
         site.stop(&[1]).await;
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn backup_has_no_overwritten_value() {
+    let mut site = Site::empty().await;
+    site.start_all(&[1], &[1], Mode::Open).await;
+    for value in ["card 4711 ".repeat(2000), "card 4711".to_owned(), "deleted".to_owned()] {
+        put(&site.store(1), "a", &value).await;
+    }
+    let backup = site.root.path().join("backup.db");
+    ReplicatedStore::salvage(site.path(1), &backup).await.unwrap();
+    let content = String::from_utf8_lossy(&fs::read(backup).unwrap()).into_owned();
+    assert!(content.contains("deleted") && !content.contains("card 4711"));
+}

@@ -52,7 +52,7 @@ async fn price(
 
 /// Returns the leader as this node knows it, and its fencing token.
 async fn leader(State(election): State<Option<Election>>) -> Result<Json<BTreeMap<&'static str, String>>, Failure> {
-    let election = election.ok_or_else(|| Failure(StatusCode::NOT_FOUND, "VOTERS is not set".to_owned()))?;
+    let election = election.ok_or_else(|| Failure(StatusCode::NOT_FOUND, "DISTRIBUTE_VOTERS is not set".to_owned()))?;
     let leader = election.leader().ok_or_else(|| Failure(StatusCode::SERVICE_UNAVAILABLE, "no leader".to_owned()))?;
     Ok(Json([("node", leader.node.to_string()), ("token", leader.token.to_string())].into()))
 }

@@ -10,11 +10,8 @@
 //! [`telemetry`] exports spans if `OTEL_EXPORTER_OTLP_ENDPOINT` is set, for example to `http://localhost:4318`.
 //!
 //! The node has the settings of `Node::from_env`. Without a name it is `shop@127.0.0.1`, and without credentials it
-//! creates `cluster.cookie` in the working directory. These variables are the gateway's own:
-//! - `HTTP_ADDRESS`: address of the HTTP server. The default is `127.0.0.1:8080`.
-//! - `VOTERS`: names of the nodes that elect a leader, separated by commas. Without it, there is no election.
-//! - `VOTERS_VERSION`: increase it with each change of `VOTERS`. The default is 1.
-//! - `VOTE_DIR`: directory in which a voter stores its votes
+//! creates `cluster.cookie` in the working directory. With `DISTRIBUTE_VOTERS`, the nodes elect a leader.
+//! `HTTP_ADDRESS` is the address of the HTTP server, by default `127.0.0.1:8080`.
 
 mod http;
 mod prices;
@@ -26,9 +23,9 @@ use std::io;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use distribute::election::{Election, Lease, Voters};
+use distribute::Node;
+use distribute::election::{Election, Lease};
 use distribute::node::stop_signal;
-use distribute::{Node, NodeName};
 use metrics_exporter_prometheus::PrometheusBuilder;
 use tokio::net::TcpListener;
 use tokio::sync::oneshot;
@@ -94,17 +91,9 @@ async fn run() -> Result<(), Box<dyn Error>> {
 
 /// Starts the node, and opens the election if there are voters.
 async fn start_node() -> Result<(Node, Option<Election>), Box<dyn Error>> {
-    let mut builder = settings::node(|| Ok("cluster.cookie".into()))?;
-    let voters = settings::list("VOTERS", NodeName::parse)?;
-    if builder.node_name().is_some_and(|name| voters.contains(name)) {
-        let directory = settings::path("VOTE_DIR")?.ok_or("a voter needs VOTE_DIR")?;
-        builder = builder.vote_dir(directory);
-    }
-    let node = builder.start().await?;
-    if voters.is_empty() {
-        return Ok((node, None));
-    }
-    let election = node.election("leader", Voters::new(settings::value("VOTERS_VERSION", "1")?, voters)).await?;
+    let node = settings::node(|| Ok("cluster.cookie".into()))?.start().await?;
+    let Ok(voters) = node.voters() else { return Ok((node, None)) };
+    let election = node.election("leader", voters).await?;
     Ok((node, Some(election)))
 }
 

@@ -47,12 +47,14 @@ pub(crate) fn value<T: FromStr<Err: Error>>(name: &str, default: &str) -> Result
 }
 
 /// Returns the values of a variable that are separated by commas.
+#[allow(dead_code, reason = "the gateway has no such variable")]
 pub(crate) fn list<T, E: Error>(name: &str, parse: fn(&str) -> Result<T, E>) -> Result<Vec<T>, String> {
     let text = text(name)?.unwrap_or_default();
     let items = text.split(',').map(str::trim).filter(|item| !item.is_empty());
     items.map(|item| parse(item).map_err(|error| invalid(name, &error))).collect()
 }
 
+#[allow(dead_code, reason = "the gateway has no such variable")]
 pub(crate) fn path(name: &str) -> Result<Option<PathBuf>, String> {
     match text(name) {
         Ok(Some(text)) if text.is_empty() => Err(format!("{name}: the path is empty")),

@@ -2,6 +2,7 @@
 
 mod credentials;
 mod from_settings;
+mod own_address;
 #[cfg(feature = "guests")]
 mod roles;
 mod start;
@@ -15,6 +16,7 @@ use std::sync::Arc;
 use self::credentials::NodeCredentials;
 use self::from_settings::OperatorConfig;
 use crate::api::discovery::{Discovery, Seed, SeedSource};
+use crate::api::election::Voters;
 use crate::api::node::handle::Node;
 use crate::api::node::settings::renewal::Renewal;
 use crate::api::registry::{ConflictPolicy, NameFilter};
@@ -84,6 +86,8 @@ impl NodeBuilder {
             config: Config::default(),
             operator_config: OperatorConfig::default(),
             renewal: None,
+            lacks_host: false,
+            voters: None,
         }
     }
 
@@ -139,6 +143,10 @@ pub struct NodeBuilder {
     operator_config: OperatorConfig,
     /// The files of the operator's certificates.
     renewal: Option<Box<Renewal>>,
+    /// Whether the host in the name is only a placeholder.
+    lacks_host: bool,
+    /// The voters of the settings.
+    voters: Option<Voters>,
 }
 
 impl fmt::Debug for NodeBuilder {
@@ -165,10 +173,10 @@ const MAX_ZONE_LEN: usize = 64;
 pub const MAX_SCOPES: usize = 64;
 
 impl NodeBuilder {
-    /// Returns the name of the node, unless it is invalid. Use it if other options depend on a name that
+    /// Returns the name of the node, unless it is invalid or still lacks its host. Use it if other options depend on a name that
     /// [`Node::from_env`] has read.
     pub fn node_name(&self) -> Option<&NodeName> {
-        self.name.as_ref().ok()
+        self.name.as_ref().ok().filter(|_| !self.lacks_host)
     }
 
     /// Accepts and dials only the nodes on a list. By default, all nodes with valid credentials are allowed. The list

@@ -26,7 +26,7 @@ use crate::util::tasks::spawn_boxed;
 /// |---|---|
 /// | configure a node | [`member`](Self::member), [`from_env`](Self::from_env), [`from_file`](Self::from_file), [`from_settings`](Self::from_settings) |
 /// | wait for its cluster | [`ready`](Self::ready), [`is_ready`](Self::is_ready), [`is_serving`](Self::is_serving), [`join_report`](Self::join_report) |
-/// | stop it | [`run_until_signal`](Self::run_until_signal), [`shutdown`](Self::shutdown), [`stopped`](Self::stopped), [`drain`](Self::drain), [`before_drain`](Self::before_drain) |
+/// | stop it | [`run`](Self::run), [`run_until_signal`](Self::run_until_signal), [`shutdown`](Self::shutdown), [`stopped`](Self::stopped), [`drain`](Self::drain), [`before_drain`](Self::before_drain) |
 /// | serve a trait or a method | [`serve`](Self::serve), [`handle`](Self::handle), [`handle_inline`](Self::handle_inline) |
 /// | serve streams | [`handle_stream`](Self::handle_stream), [`handle_client_stream`](Self::handle_client_stream), [`handle_bidi_stream`](Self::handle_bidi_stream) |
 /// | call a method | [`call`](Self::call), [`multicall`](Self::multicall) |

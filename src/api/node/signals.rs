@@ -1,49 +1,45 @@
 //! Waiting for a signal of the operating system, and for the end of a node.
 
-use std::io;
-use std::pin::Pin;
+mod listening;
+
+use std::fmt::Display;
+use std::future::pending;
+use std::pin::{Pin, pin};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use tokio::time::sleep;
+use tokio::time::timeout;
 
+use self::listening::{Waiter, listen};
 use crate::api::node::handle::Node;
 use crate::api::outline::outline;
 use crate::error::StopError;
 use crate::event_log::target;
 use crate::shared::lifecycle::Failure;
 
+/// Keeps the code [in the library](crate::api::outline).
+type Stopping = Pin<Box<dyn Future<Output = Result<(), StopError>> + Send>>;
+
 /// Time in which a second signal counts as the first one. `timeout`, for example, signals both its child and its group.
 const ECHO_TIME: Duration = Duration::from_millis(50);
 
-/// Returns a future that ends at SIGTERM or Ctrl-C. On Windows, it ends at Ctrl-C or when the console closes.
+/// Returns a future that ends at a signal to stop. Use it for a server of your own; [`Node::run`] stops a node.
 ///
-/// Use it if your program has a loop or a server of its own, or waits before it serves. Otherwise
-/// [`Node::run_until_signal`] is shorter.
+/// On Unix, the signals are SIGTERM and SIGINT. On Linux, SIGHUP is one too, unless it is ignored as under `nohup`, or the program
+/// has installed a handler for it before. On Windows, they are Ctrl-C, Ctrl-Break and the closing of the console.
 ///
-/// The call installs the handlers, so the future also notices a signal that precedes its first poll. **Call it before any
-/// long wait.** Until then, a signal ends the process without a shutdown, and process 1 of a container ignores it. The
-/// handlers stay after the future is dropped, so these signals never again end the process by themselves.
+/// The first call installs the handlers. Until then, a signal ends the process without a shutdown, and process 1 of a container
+/// ignores it. From then on, no signal is lost: one that arrives while no such future exists ends the next one.
 ///
 /// ```no_run
-/// use distribute::node::stop_signal;
-/// use distribute::{Error, Node};
-///
-/// async fn work(node: &Node) -> Result<(), Error> {
-///     node.ready().await?; // waits for the cluster
-///     Ok(node.stopped().await?)
+/// # async fn serve() {}
+/// # async fn run() -> Result<(), distribute::Error> {
+/// let signal = distribute::node::stop_signal()?;
+/// tokio::select! {
+///     () = signal => {}
+///     () = serve() => {}
 /// }
-///
-/// #[tokio::main]
-/// async fn main() -> Result<(), Error> {
-///     let signal = stop_signal()?;
-///     let node = Node::from_env()?.start().await?;
-///     let result = tokio::select! {
-///         () = signal => Ok(()),
-///         result = work(&node) => result,
-///     };
-///     node.shutdown().await;
-///     result
-/// }
+/// # Ok(()) }
 /// ```
 ///
 /// # Errors
@@ -53,36 +49,77 @@ const ECHO_TIME: Duration = Duration::from_millis(50);
 /// Panics outside of a tokio runtime with I/O.
 ///
 /// # Cancel safety
-/// A signal is not lost while the future exists, so a loop can pin it and poll it in each `select!`.
+/// If the future is dropped before it has ended, the next one gets the signal.
 #[doc(alias = "SIGTERM")]
 #[doc(alias = "ctrl_c")]
 pub fn stop_signal() -> Result<impl Future<Output = ()> + Send + 'static, StopError> {
-    listen().map(outline).map_err(StopError::Signal)
-}
-
-fn listen() -> io::Result<impl Future<Output = ()> + Send + Sync> {
-    #[cfg(unix)]
-    let (mut terminate, mut interrupt) = {
-        use tokio::signal::unix::{SignalKind, signal};
-        (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?)
-    };
-    #[cfg(windows)]
-    let (mut terminate, mut interrupt) = (tokio::signal::windows::ctrl_close()?, tokio::signal::windows::ctrl_c()?);
-    Ok(async move {
-        tokio::select! {
-            biased;
-            _ = terminate.recv() => {}
-            _ = interrupt.recv() => {}
-        }
-    })
+    listen(Waiter::Program).map(outline).map_err(StopError::Signal)
 }
 
 impl Node {
-    /// Waits for SIGTERM or Ctrl-C, and then runs the [`shutdown`](Self::shutdown). It also returns if the node stops
-    /// for another reason.
+    /// Runs the work of a program until it ends or a [signal](stop_signal) arrives, and then runs the
+    /// [`shutdown`](Self::shutdown). It also returns if the node stops for another reason.
     ///
-    /// Return its error from `main`, so that a supervisor restarts the process. The call installs the handlers of
-    /// [`stop_signal`]. If your program first waits for its cluster or a store, use that function instead.
+    /// After a signal, the work continues until the node has stopped, and is dropped then. An error that it returns meanwhile is
+    /// only logged, because the shutdown lets waits and calls fail. Return the result from `main`, so that a supervisor restarts a
+    /// failed process.
+    ///
+    /// ```no_run
+    /// #[tokio::main]
+    /// async fn main() -> Result<(), distribute::Error> {
+    ///     let node = distribute::Node::from_env()?.start().await?;
+    ///     node.run(async {
+    ///         node.ready().await?;
+    ///         // Serve, host and work here.
+    ///         Ok(node.stopped().await?)
+    ///     })
+    ///     .await
+    /// }
+    /// ```
+    ///
+    /// # Errors
+    /// The errors of [`stopped`](Self::stopped) and of [`stop_signal`], or else that of the work. [`StopError::Interrupted`] if a
+    /// second signal arrives during the shutdown.
+    ///
+    /// # Panics
+    /// Panics outside of a tokio runtime with I/O.
+    ///
+    /// # Cancel safety
+    /// If the future is dropped, a shutdown that has begun continues as [`shutdown`](Self::shutdown) describes.
+    pub fn run<E, W>(&self, work: W) -> impl Future<Output = Result<(), E>> + use<E, W>
+    where
+        E: From<StopError> + Display,
+        W: Future<Output = Result<(), E>>,
+    {
+        let node = self.clone();
+        let signal = listen(Waiter::Node).map(outline).map_err(StopError::Signal);
+        async move {
+            let mut work = pin!(work);
+            let result = tokio::select! {
+                biased;
+                () = signal? => None,
+                result = &mut work => Some(result),
+                _ = node.end() => Some(Ok(())),
+            };
+            if let Some(result) = result {
+                node.stop_in_order(false).await?;
+                return result;
+            }
+            let finish = async {
+                if let Err(error) = work.await {
+                    tracing::info!(target: target::NODE, error = error.to_string(), "work has failed during the shutdown");
+                }
+                pending().await
+            };
+            tokio::select! {
+                biased;
+                never = finish => never,
+                result = node.stop_in_order(true) => Ok(result?),
+            }
+        }
+    }
+
+    /// Like [`run`](Self::run), for a program that has finished starting and has no further work.
     ///
     /// ```no_run
     /// #[tokio::main]
@@ -94,42 +131,51 @@ impl Node {
     /// ```
     ///
     /// # Errors
-    /// The errors of [`stopped`](Self::stopped) and of [`stop_signal`]. [`StopError::Interrupted`] if a second signal
-    /// arrives during the shutdown.
+    /// The errors of [`run`](Self::run).
     ///
     /// # Panics
     /// Panics outside of a tokio runtime with I/O.
     ///
     /// # Cancel safety
-    /// If the future is dropped, a shutdown that has begun continues as [`shutdown`](Self::shutdown) describes.
+    /// As for [`run`](Self::run).
     pub fn run_until_signal(&self) -> impl Future<Output = Result<(), StopError>> + Send + 'static {
-        self.clone().run_until(stop_signal())
+        Box::pin(self.run(self.stopped())) as Stopping
     }
 
-    /// Keeps the code [in the library](crate::api::outline).
-    fn run_until(
-        self,
-        signal: Result<impl Future<Output = ()> + Send + 'static, StopError>,
-    ) -> Pin<Box<dyn Future<Output = Result<(), StopError>> + Send>> {
-        Box::pin(async move {
-            let signal = signal?;
-            tokio::select! {
-                biased;
-                result = self.stopped() => return result,
-                () = signal => tracing::debug!(target: target::NODE, "signal received"),
+    /// Runs the shutdown, unless a further signal ends the wait for it.
+    fn stop_in_order(&self, has_signal: bool) -> Stopping {
+        let node = self.clone();
+        let interruption = async move {
+            let next = || listen(Waiter::Node).map_err(StopError::Signal);
+            if !has_signal {
+                next()?.await;
             }
+            tracing::debug!(target: target::NODE, "signal received");
+            let _ = timeout(ECHO_TIME, async {
+                while let Ok(echo) = next() {
+                    echo.await
+                }
+            })
+            .await;
+            next()?.await;
+            Err(StopError::Interrupted)
+        };
+        Box::pin(async move {
             tokio::select! {
                 biased;
-                () = self.shutdown().into_future() => self.stopped().await,
-                result = second_signal() => result.and(Err(StopError::Interrupted)),
+                () = node.shutdown().into_future() => node.end().await,
+                result = interruption => result,
             }
         })
     }
 
     /// Waits until this node has stopped. The future neither stops the node nor keeps it running.
     ///
-    /// It succeeds after a [`shutdown`](Self::shutdown), and after the last `Node` was dropped. See [`stop_signal`] for
+    /// It succeeds after a [`shutdown`](Self::shutdown), and after the last `Node` was dropped. See [`run`](Self::run) for
     /// an example.
+    ///
+    /// A program that awaits this has finished starting, so `distribute ready` succeeds from then on if the node
+    /// [is serving](Self::is_serving).
     ///
     /// # Errors
     /// [`StopError::Superseded`] or [`StopError::Aborted`] if the node has stopped by itself.
@@ -137,6 +183,14 @@ impl Node {
     /// # Cancel safety
     /// Dropping the future has no effect on the node.
     pub fn stopped(&self) -> impl Future<Output = Result<(), StopError>> + Send + 'static {
+        let (shared, end) = (self.shared().clone(), self.end());
+        outline(async move {
+            shared.has_program_started.store(true, Ordering::Relaxed);
+            end.await
+        })
+    }
+
+    fn end(&self) -> impl Future<Output = Result<(), StopError>> + Send + 'static {
         let shared = self.shared().clone();
         outline(async move {
             shared.stopped().await;
@@ -147,10 +201,4 @@ impl Node {
             }
         })
     }
-}
-
-async fn second_signal() -> Result<(), StopError> {
-    sleep(ECHO_TIME).await;
-    stop_signal()?.await;
-    Ok(())
 }

@@ -56,6 +56,27 @@ pub(crate) fn has_address(ip: IpAddr) -> bool {
     !connected.is_err_and(|error| matches!(error.kind(), AddrNotAvailable | InvalidInput | NetworkUnreachable))
 }
 
+/// Like [`has_address`], and also right with `ip_nonlocal_bind`, which lets a socket of IPv6 send from any address.
+pub fn receives_at(ip: IpAddr) -> bool {
+    has_address(ip) && (ip.to_canonical().is_ipv4() || Route::to((ip, 9).into()).is_local)
+}
+
+/// Returns the addresses of the running interfaces.
+#[cfg(target_os = "linux")]
+pub(crate) fn interface_addresses() -> Vec<IpAddr> {
+    let interfaces = nix::ifaddrs::getifaddrs().into_iter().flatten();
+    let running = interfaces.filter(|interface| interface.flags.contains(nix::net::if_::InterfaceFlags::IFF_RUNNING));
+    let ip = |address: nix::sys::socket::SockaddrStorage| {
+        address.as_sockaddr_in().map(|v4| v4.ip().into()).or_else(|| address.as_sockaddr_in6().map(|v6| v6.ip().into()))
+    };
+    running.filter_map(|interface| ip(interface.address?)).collect()
+}
+
+#[cfg(not(target_os = "linux"))]
+pub(crate) fn interface_addresses() -> Vec<IpAddr> {
+    Vec::new()
+}
+
 /// Returns whether an address is only on interfaces that are down or unplugged. Linux keeps such an address, and sends
 /// packets from it through other interfaces, although no response can return.
 #[cfg(target_os = "linux")]

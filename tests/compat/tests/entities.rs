@@ -146,12 +146,17 @@ pub(crate) fn transfer(node: &Process, direction: &str, store: &str) {
 
 fn exports_are_imported(writer: Build, reader: Build) {
     let cluster = Cluster::new();
+    let host = cluster.start(writer, "host", "");
+    host.run("entities host sqlite");
+    host.run("entities append exported");
+    save_timer_and_named_state(&host, "sqlite");
+    host.stop();
     let writer = cluster.start(writer, "writer", "");
-    writer.run("entities host complete");
-    writer.run("entities append exported");
-    save_timer_and_named_state(&writer, "complete");
-    transfer(&writer, "export", "complete");
+    transfer(&writer, "export", "sqlite");
     writer.stop();
+    for suffix in ["", "-wal", "-shm"] {
+        let _ = std::fs::remove_file(cluster.path().join(format!("entities.db{suffix}")));
+    }
 
     let reader = cluster.start(reader, "reader", "");
     transfer(&reader, "import", "sqlite");

@@ -5,6 +5,7 @@ use std::path::Path;
 
 use super::{MAX_ADVERTISED_ADDRESSES, NodeBuilder, parse_zone};
 use crate::api::discovery::Dns;
+use crate::api::election::Voters;
 use crate::api::node::handle::Node;
 use crate::api::node::settings::renewal::Renewal;
 use crate::api::node::settings::{Setting, Settings};
@@ -32,7 +33,7 @@ impl Node {
     /// | name | value |
     /// |---|---|
     /// | `DISTRIBUTE_NODE_FILE` | The path of a [node file](#node-files). Other variables override its lines. |
-    /// | `DISTRIBUTE_NODE_NAME` | The name of the node, such as `shop@10.0.0.3` or `shop@10.0.0.3:4370`. |
+    /// | `DISTRIBUTE_NODE_NAME` | The name of the node, such as `shop@10.0.0.3:4370`. The port is optional, and so is the [host](#a-name-without-a-host). |
     /// | `DISTRIBUTE_CLUSTER` | The name of the [`cluster`](NodeBuilder::cluster). The default is `default`. |
     /// | `DISTRIBUTE_SEEDS` | A list of node names, hosts or `host:port`, to [`join`](NodeBuilder::join). |
     /// | `DISTRIBUTE_DNS` | A list of [DNS names](crate::discovery::Dns) with the addresses of the members. A new cluster also needs `DISTRIBUTE_BOOTSTRAP_EXPECT`. |
@@ -47,6 +48,8 @@ impl Node {
     /// | `DISTRIBUTE_LISTEN_FOR_TUNNELS` | The TCP address for `NodeBuilder::listen_for_tunnels`. Only with the feature `tunnel`. |
     /// | `DISTRIBUTE_MEMORY_BUDGET_MIB` | [`Config::memory_budget`], in MiB. |
     /// | `DISTRIBUTE_MANAGEMENT` | [`Config::management`]: `true` or `false`. Only with the feature `macros`. |
+    /// | `DISTRIBUTE_VOTERS`, `DISTRIBUTE_VOTERS_VERSION` | A list of node names and its version, which [`Node::voters`] returns. The default version is 1. |
+    /// | `DISTRIBUTE_VOTE_DIR` | The [`vote_dir`](NodeBuilder::vote_dir). A node that is missing from the list of voters ignores it. |
     /// | `DISTRIBUTE_COOKIE_FILE`, `DISTRIBUTE_COOKIE` | The path of the [`Cookie`](crate::Cookie), or its text. Beside certificates, it is a second factor. |
     /// | `DISTRIBUTE_ALLOW_PASSPHRASE` | `true` accepts a passphrase in place of a generated cookie. |
     /// | `DISTRIBUTE_CA`, `DISTRIBUTE_CA_BASE64` | The trusted authorities of an [`Identity`](crate::Identity): the path of a PEM or DER file, or the base64 of that file. |
@@ -58,6 +61,14 @@ impl Node {
     ///
     /// A variable that nearly has one of these names is an error. Another one that begins with `DISTRIBUTE_` causes a warning, except
     /// for those of the tool.
+    ///
+    /// # A name without a host
+    /// With a name such as `shop` or `shop:4371`, the node takes the address from which its machine reaches the seeds, and listens on
+    /// all addresses. It prefers one that their DNS name lists, and then IPv4. If no seed has an address yet, it takes that of the
+    /// default route, or else of an interface. That is loopback only if each seed is `localhost` or a loopback address.
+    ///
+    /// The name may differ after a restart, so such a node cannot have a directory for votes. Behind a NAT or a published port, give
+    /// it the host that the others dial.
     ///
     /// # Node files
     /// A node file has the same names, in lines of `NAME=value`. It can contain its credentials, so that it is the only file
@@ -135,7 +146,18 @@ impl Node {
     ) -> Result<NodeBuilder, SettingsError> {
         Settings::read(None, &mut pairs.into_iter().map(|(name, value)| (name.into(), value.into())))?.builder()
     }
+
+    /// Returns the voters in the [settings](Self::from_env) of this node, for [`election`](Self::election).
+    ///
+    /// # Errors
+    /// [`SettingsError`] if `DISTRIBUTE_VOTERS` is not set.
+    pub fn voters(&self) -> Result<Voters, SettingsError> {
+        let missing = || Settings::default().invalid(Setting::Voters, "it is not set; list the names of the voters");
+        self.extension(|| OperatorVoters(None)).0.clone().ok_or_else(missing)
+    }
 }
+
+pub(super) struct OperatorVoters(pub(super) Option<Voters>);
 
 /// The parts of the configuration that an operator has set.
 #[derive(Default)]
@@ -167,9 +189,9 @@ impl Settings {
     /// Checks all values, and reads the credentials.
     pub fn builder(&self) -> Result<NodeBuilder, SettingsError> {
         self.check_features()?;
-        let missing = "it is not set; give the node a name with an address of its host, such as shop@10.0.0.2";
+        let missing = "it is not set; give the node a name, such as shop or shop@10.0.0.2";
         let name = self.name()?.ok_or_else(|| self.invalid(Setting::NodeName, missing))?;
-        let mut builder = NodeBuilder::new(&name);
+        let mut builder = NodeBuilder { lacks_host: self.lacks_host(), ..NodeBuilder::new(&name) };
         if let Some(cluster) = self.cluster()? {
             builder = builder.cluster(cluster);
         }
@@ -177,6 +199,7 @@ impl Settings {
         builder = self.add_config(builder)?;
         builder = self.add_roles(builder)?;
         builder = self.add_seeds(builder)?;
+        builder = self.add_voters(builder, &name)?;
         builder = self.add_addresses(builder, &name)?;
         #[cfg(feature = "tunnel")]
         let builder = self.add_tunnels(builder)?;
@@ -242,6 +265,18 @@ impl Settings {
         if let Some(nodes) = self.parse(Setting::BootstrapExpect, count)? {
             builder = builder.bootstrap_expect(nodes);
         }
+        Ok(builder)
+    }
+
+    fn add_voters(&self, mut builder: NodeBuilder, name: &NodeName) -> Result<NodeBuilder, SettingsError> {
+        let voters = self.voters()?;
+        let version =
+            self.parse(Setting::VotersVersion, |text| text.parse().map_err(|_| "expected a number, such as 2"))?;
+        // The other nodes may share the settings of the voters, but lack the directory.
+        if voters.is_empty() || voters.contains(name) || builder.lacks_host {
+            builder.vote_dir = self.path(Setting::VoteDir)?;
+        }
+        builder.voters = (!voters.is_empty()).then(|| Voters::new(version.unwrap_or(1), voters));
         Ok(builder)
     }
 

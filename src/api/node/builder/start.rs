@@ -1,7 +1,7 @@
 //! Start of a node: checking its options, binding its sockets, and spawning its tasks.
 
 use std::io::ErrorKind;
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,6 +9,8 @@ use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 
 use super::credentials::{Identify, NodeCredentials};
+use super::from_settings::OperatorVoters;
+use super::own_address::default_bind;
 use super::{MAX_ADVERTISED_ADDRESSES, MAX_SCOPES, NodeBuilder, invalid_name};
 use crate::api::discovery::{self, Joins, Seed, Seeds};
 use crate::api::node::handle::Node;
@@ -39,6 +41,7 @@ use crate::shared::resolvers::Resolvers;
 use crate::transport::tls::Tls;
 use crate::transport::{Binding, Endpoint, Network};
 use crate::util::clock::Clock;
+use crate::util::memory::memory_limit;
 use crate::util::random::Choices;
 use crate::util::tasks::spawn_boxed;
 use crate::vote_store::VoteDir;
@@ -89,10 +92,14 @@ struct Resources {
 
 pub(super) async fn run(mut builder: NodeBuilder) -> Result<Node, StartError> {
     tokio::task::consume_budget().await;
-    let renewal = builder.renewal.take();
+    if builder.lacks_host {
+        Box::pin(builder.add_host()).await?;
+    }
+    let (renewal, voters) = (builder.renewal.take(), builder.voters.take());
     let (bind_options, run_options) = check(builder)?;
     let resources = bind(bind_options, &run_options).await?;
     let node = spawn(resources, run_options);
+    node.extension(|| OperatorVoters(voters));
     if let Some(renewal) = renewal.map(|renewal| *renewal).or_else(|| Renewal::of_lists(&node.shared().tls)) {
         renewal.spawn(node.shared().clone());
     }
@@ -122,6 +129,14 @@ fn check(mut builder: NodeBuilder) -> Result<(BindOptions, RunOptions), StartErr
     let seeds = Seeds::new(builder.seeds.into_iter().collect::<Result<_, _>>()?, builder.discoveries);
     builder.operator_config.apply(&mut builder.config)?;
     builder.config.validate()?;
+    if builder.network.allows_blocking()
+        && builder.config.memory_budget.is_none()
+        && let Some(limit) = memory_limit()
+    {
+        builder.config.memory_budget = builder.config.budget_within(limit);
+        let budget = builder.config.memory_budget;
+        tracing::info!(target: target::NODE, limit, budget, "memory budget follows the limit of the container");
+    }
     if let Some(address) = known_addresses(&name, &seeds, &builder.advertise).find(|address| !is_dialable(*address)) {
         return Err(StartError::InvalidAddress(address));
     }
@@ -183,7 +198,8 @@ async fn bind(options: BindOptions, run_options: &RunOptions) -> Result<Resource
     let tls = if name.port() == 0 { TlsSetup::Deferred(identify) } else { TlsSetup::Done(identify(&name)?) };
     #[cfg(feature = "tunnel")]
     let tunnel_role = after_stopping_nodes(config, || options.tunnels.role(network, run_options.flags)).await?;
-    let address = options.address.unwrap_or_else(|| default_bind(&name, network, config.role));
+    let default = || default_bind(&name, network, config.role, !run_options.flags.not_dialable);
+    let address = options.address.map_or_else(default, Ok)?;
     let bind_error = |source| StartError::Bind { address, source };
     let ip = address.ip().to_canonical();
     // No peer dials the address in the name of an outbound-only node. A name on loopback opens no port to the outside.
@@ -335,19 +351,6 @@ fn plan(own: &NodeName, seeds: &Seeds, expect: Option<usize>) -> BootstrapPlan {
         // The number of nodes is unknown, so this node never bootstraps and waits for a ready member.
         None => BootstrapPlan::Expect(usize::MAX),
     }
-}
-
-fn default_bind(name: &NodeName, network: &Network, role: Role) -> SocketAddr {
-    if role == Role::Guest {
-        return (network.all_addresses(), 0).into();
-    }
-    let ip = match name.host_name() {
-        HostName::Ip(ip) => ip,
-        HostName::Dns(host) if host == "localhost" => Ipv4Addr::LOCALHOST.into(),
-        // The DNS name may lead to a load balancer or a forwarded port, so binding to its address could fail.
-        HostName::Dns(_) => network.all_addresses(),
-    };
-    (ip, name.port()).into()
 }
 
 #[cfg(test)]

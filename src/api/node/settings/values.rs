@@ -149,10 +149,19 @@ impl Settings {
         })
     }
 
-    /// Returns the name of the node.
+    /// Returns whether the node finds the host of its name when it starts.
+    pub fn lacks_host(&self) -> bool {
+        self.text(Setting::NodeName).ok().flatten().is_some_and(|text| !text.contains('@'))
+    }
+
+    /// Returns the name of the node. If it [lacks a host](Self::lacks_host), that is `localhost`.
     pub fn name(&self) -> Result<Option<NodeName>, SettingsError> {
         self.parse(Setting::NodeName, |text| {
-            let name = NodeName::parse(text).map_err(|error| error.to_string())?;
+            let (local, port) = text.split_at(text.find(':').unwrap_or(text.len()));
+            // An address in place of a name would silently become its local part.
+            let is_local_part = !text.contains('@') && !local.contains(['.', '[']);
+            let text = if is_local_part { format!("{local}@localhost{port}") } else { text.to_owned() };
+            let name = NodeName::parse(&text).map_err(|error| error.to_string())?;
             match name.host_name() {
                 HostName::Ip(ip) if !is_dialable((ip, DEFAULT_PORT).into()) => Err(format!(
                     "{NOT_DIALABLE}; name the node by an address that they reach, and set {} to listen on others",
@@ -161,6 +170,11 @@ impl Settings {
                 _ => Ok(name),
             }
         })
+    }
+
+    /// Returns the voters of elections and of a replicated store.
+    pub(crate) fn voters(&self) -> Result<Vec<NodeName>, SettingsError> {
+        self.list(Setting::Voters, NodeName::parse)
     }
 
     /// Returns the name of the cluster.
