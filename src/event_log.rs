@@ -470,6 +470,11 @@ impl EventLog {
         self.remember(false, "member reachable directly again", peer, &"");
     }
 
+    /// Counts that a seed has rejected this node as a duplicate.
+    pub(crate) fn own_name_in_use(&self) {
+        count(&self.duplicate_nodes_rejected);
+    }
+
     pub(crate) fn duplicate_rejected(&self, live: &NodeId, rejected: &NodeId) {
         count(&self.duplicate_nodes_rejected);
         tracing::warn!(target: target::CONFLICT, %live, %rejected, "duplicate node rejected");

@@ -14,10 +14,10 @@ pub(crate) async fn run(access: &Access, output: &Output) -> Result<(), Failure>
     let ask = async |contact: &Contact| {
         let name = access.connect(&node, contact).await.map_err(|error| unreachable(contact, &error))?;
         if expected.as_ref().is_some_and(|expected| *expected != name && expected.as_str() != placeholder(&name)) {
-            return Err(format!("another node responds at {contact}: {name}"));
+            return Ok((Some(format!("is another node than that of the settings, and responds at {contact}")), name));
         }
         let obstacle = node.call(&name, READINESS, ()).timeout(access.timeout).await;
-        Ok((obstacle.unwrap_or_else(|error| Some(Unanswered::from(error).to_string())), name))
+        Ok::<_, String>((obstacle.unwrap_or_else(|error| Some(Unanswered::from(error).to_string())), name))
     };
     let answer = futures_util::future::select_ok(contacts.iter().map(|contact| Box::pin(ask(contact)))).await;
     let answer = answer.map(|(answer, _)| answer);

@@ -564,7 +564,12 @@ async fn dial_seed(
     match dialled {
         Ok(name) => joins.connected(&seed, name),
         Err(ConnectError::ToSelf) => joins.skipped(&seed, true),
-        Err(error) => seed_failed(&joins, &seed, error),
+        Err(error) => {
+            if error == ConnectError::NameInUse {
+                shared.event_log.own_name_in_use();
+            }
+            seed_failed(&joins, &seed, error);
+        }
     }
     (seed, name, is_connected)
 }

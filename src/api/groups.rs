@@ -322,7 +322,7 @@ impl GroupSubscriber {
 impl Drop for GroupSubscriber {
     fn drop(&mut self) {
         let Groups { shared, scope } = &self.groups;
-        shared.groups.unsubscribe(scope, self.group.as_ref(), &self.queue);
+        shared.groups.unsubscribe(scope, self.group.as_ref());
     }
 }
 

@@ -35,7 +35,7 @@ use crate::shared::Shared;
 use crate::shared::method_stats::MethodStats;
 use crate::util::sync::lock;
 use crate::util::trees::IntoTree;
-use crate::views::names::SHARDS;
+use crate::views::names::NameEntry;
 use crate::wire::directory::Text;
 
 /// Inspection of a node: its state, and its view of the cluster. Each node serves it, unless
@@ -321,34 +321,32 @@ impl Inspection for Inspector {
     async fn names(&self, request: PageRequest) -> Page<NameInfo> {
         let shared = self.begin_call();
         let mut names = Selection::new(&request, request.after.clone());
-        if let Some(table) = shared.names.table(&request.scope) {
-            for shard in 0..SHARDS {
-                table.visit(shard, |name, owner| {
-                    let is_on_node = request.owner.as_ref().is_none_or(|node| node == owner.mailbox_id.node().name());
-                    if is_on_node && name.starts_with(&request.prefix) {
-                        names.add(name, || NameInfo {
-                            name: name.to_owned(),
-                            owner: owner.mailbox_id.clone(),
-                            tag: owner.tag.to_string(),
-                            metadata: owner.metadata.clone(),
-                        });
-                    }
-                });
-                // A cluster can have a million names, so other tasks run in between.
-                tokio::task::yield_now().await;
+        let mut after = request.after.as_deref().map(Text::from);
+        while let Some(table) = shared.names.table(&request.scope) {
+            let (entries, next) = table.page(&request.prefix, after.as_deref(), request.limit() + 1);
+            for entry in entries {
+                if request.owner.as_ref().is_none_or(|node| node == entry.owner.node().name()) {
+                    let NameEntry { name, owner, tag, metadata } = entry;
+                    names.add(&*name, || NameInfo { name: name.to_string(), owner, tag: tag.to_string(), metadata });
+                }
             }
+            after = next;
+            if after.is_none() || names.has_more() {
+                break;
+            }
+            // A cluster can have a million names, so other tasks run in between.
+            tokio::task::yield_now().await;
         }
         names.into_page(String::clone)
     }
 
     async fn groups(&self, request: PageRequest) -> Page<GroupInfo> {
         let shared = self.begin_call();
-        let mut groups = Selection::new(&request, request.after.as_deref().and_then(group_position));
-        for name in shared.groups.names(&request.scope) {
-            // The groups are ordered, so all others follow the page.
-            if groups.has_more() {
-                break;
-            }
+        let after = request.after.as_deref().and_then(group_position);
+        let first = after.as_ref().map_or("", |(name, _)| name).max(&request.prefix).to_owned();
+        let mut groups = Selection::new(&request, after);
+        // Each group has an item, except that those of the first one may be on the previous page.
+        for name in shared.groups.names_from(&request.scope, &first, request.limit() + 2) {
             let group = shared.groups.view(&request.scope, &name).filter(|_| name.starts_with(&request.prefix));
             for (node, members) in group.iter().flat_map(|group| &group.nodes) {
                 groups.add(&(name.clone(), node.clone()), || GroupInfo {
@@ -364,7 +362,7 @@ impl Inspection for Inspector {
     async fn mailboxes(&self, request: PageRequest) -> Page<MailboxInfo> {
         let shared = self.begin_call();
         let mut mailboxes = Selection::new(&request, number(&request));
-        shared.mailboxes.visit(|serial, mailbox, actor| {
+        shared.mailboxes.visit(number(&request), request.limit() + 1, |serial, mailbox, actor| {
             mailboxes.add(&serial, || MailboxInfo {
                 id: MailboxId::new(shared.id(), serial),
                 tag: mailbox.tag(),

@@ -1,7 +1,7 @@
 //! Sizes of the memory budgets of a node. The documentation of [`Config::memory_budget`] has the same table.
 
 use super::check::{KIB, MIB, check};
-use super::{Config, FlowControlConfig, Limits};
+use super::{Config, FlowControlConfig};
 use crate::error::ConfigError;
 
 /// Approximate memory of the reader of a QUIC stream, in bytes.
@@ -104,14 +104,6 @@ impl Config {
         if pool.holds_frames() { share.max(self.frame_pool_size()) } else { share }
     }
 
-    /// Returns the budget for a process with a memory limit: half of it, or else the least. `None` if that would save nothing.
-    pub(crate) fn budget_within(&self, limit: usize) -> Option<usize> {
-        let limits = Limits::resolve(self);
-        let without_budget = Pool::ALL.into_iter().fold(0, |sum: usize, pool| sum.saturating_add(limits.pool(pool)));
-        let budget = (limit / 2..without_budget).step_by(MIB).find(|sum| self.part_size(*sum) >= MIN_PART)?;
-        Self { memory_budget: Some(budget), ..self.clone() }.validate().is_ok().then_some(budget)
-    }
-
     pub(crate) fn validate_memory_budget(&self) -> Result<(), ConfigError> {
         check(
             self.memory_budget.is_none_or(|sum| self.part_size(sum) >= MIN_PART),
@@ -124,6 +116,7 @@ impl Config {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::config::Limits;
 
     fn config(sum: usize, max_message_size: usize) -> Config {
         Config { memory_budget: Some(sum), max_message_size, ..Config::default() }

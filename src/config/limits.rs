@@ -185,6 +185,15 @@ impl Config {
         self
     }
 
+    /// Returns the budget for a process with a memory limit: half of it, or else the least. `None` if that would save nothing.
+    pub(crate) fn budget_within(&self, limit: usize) -> Option<usize> {
+        let limits = Limits::resolve(self);
+        let without_budget = Pool::ALL.into_iter().fold(0, |sum: usize, pool| sum.saturating_add(limits.pool(pool)));
+        let with = |budget| Self { memory_budget: Some(budget), ..self.clone() };
+        let least = (limit / 2..without_budget).step_by(MIB).find(|sum| with(*sum).validate_memory_budget().is_ok());
+        least.filter(|budget| with(*budget).validate().is_ok())
+    }
+
     /// Returns the raised settings that lower a limit.
     pub(crate) fn lowered_limits(&self) -> Vec<LoweredLimit> {
         const USE_SUM: &str = "remove this setting, so that memory_budget sizes its budgets";

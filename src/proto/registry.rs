@@ -397,8 +397,12 @@ pub(crate) struct Registry {
     own_names: BTreeMap<u64, BTreeSet<(Text, Text)>>,
     own_count: usize,
     claims: BTreeMap<RequestId, PendingClaim>,
+    /// The same, by the serial of their mailbox and by their name.
+    claims_by_mailbox: BTreeSet<(u64, Text, RequestId)>,
     last_claim: u64,
     rounds: BTreeMap<RoundId, ClaimRound>,
+    /// The same, by scope and name.
+    round_of_name: BTreeMap<(Text, Text), RoundId>,
     last_round: u64,
     /// Claims that waited for another claim and can now continue.
     resumed: VecDeque<ReceivedClaim>,
@@ -606,8 +610,10 @@ impl Registry {
             own_names: BTreeMap::new(),
             own_count: 0,
             claims: BTreeMap::new(),
+            claims_by_mailbox: BTreeSet::new(),
             last_claim: 0,
             rounds: BTreeMap::new(),
+            round_of_name: BTreeMap::new(),
             last_round: 0,
             resumed: VecDeque::new(),
             is_resuming: false,
@@ -993,6 +999,8 @@ impl Registry {
         let deferred: usize =
             self.scopes.values().map(|scope| scope.arbiters.pending() + scope.in_transfer.len()).sum();
         requests
+            + self.claims_by_mailbox.len()
+            + self.round_of_name.len()
             + self.transfers.len()
             + self.vote_count
             + self.quotas.len()

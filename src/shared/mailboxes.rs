@@ -150,12 +150,25 @@ impl Mailboxes {
         }
     }
 
-    /// Calls `visit` with the serial of each open mailbox, the mailbox, and the type of its actor, in any order.
+    /// Calls `visit` with the serial, the mailbox and the type of the actor, for the first `limit` open mailboxes after a serial.
     #[cfg(feature = "macros")]
-    pub(crate) fn visit(&self, mut visit: impl FnMut(u64, &dyn MailboxSink, Option<&'static str>)) {
+    pub(crate) fn visit(
+        &self,
+        after: Option<u64>,
+        limit: usize,
+        mut visit: impl FnMut(u64, &dyn MailboxSink, Option<&'static str>),
+    ) {
         let open = self.open.read().unwrap_or_else(PoisonError::into_inner);
-        for (serial, open) in open.iter() {
-            visit(*serial, &*open.inbox, open.actor);
+        let first = after.map_or(0, |after| after.saturating_add(1));
+        // Trying the next serials finds a page without a scan, unless most of their mailboxes are closed.
+        let mut serials: Vec<_> =
+            (first..u64::MAX).take(open.len()).filter(|serial| open.contains_key(serial)).take(limit).collect();
+        if serials.len() < limit {
+            serials = open.keys().copied().filter(|serial| *serial >= first).collect();
+            serials.sort_unstable();
+        }
+        for serial in serials.into_iter().take(limit) {
+            visit(serial, &*open[&serial].inbox, open[&serial].actor);
         }
     }
 

@@ -8,8 +8,8 @@ mod zones;
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Range;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::ops::{Bound, Range};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::time::Instant;
 
@@ -90,7 +90,7 @@ pub(crate) struct GroupSnapshot {
     pub(crate) members: Vec<SnapshotMember>,
     /// Nodes, with the positions of their members.
     pub(crate) nodes: Vec<(NodeId, Range<usize>)>,
-    /// Serials of the members, if all have the same tag.
+    /// Serials of the members. If it exists, all have the same tag.
     serials: Option<Vec<u64>>,
     /// Cached result of `Pick::Nearest` for each message tag.
     pub(crate) nearest: Mutex<BTreeMap<Text, NearestMembers>>,
@@ -157,13 +157,30 @@ struct GroupScope {
 #[derive(Debug, Default)]
 struct GroupEntry {
     members: BTreeMap<MailboxId, Joined>,
-    /// Created on the first read after a change.
+    /// Created by a read. It follows a change if it has been read since the previous one, and is dropped otherwise.
     snapshot: OnceLock<Arc<GroupSnapshot>>,
+    was_read: AtomicBool,
 }
 
 impl GroupEntry {
     fn snapshot(&self) -> Arc<GroupSnapshot> {
+        if !self.was_read.load(Ordering::Relaxed) {
+            self.was_read.store(true, Ordering::Relaxed);
+        }
         self.snapshot.get_or_init(|| Arc::new(GroupSnapshot::new(&self.members))).clone()
+    }
+
+    fn set(&mut self, member: SnapshotMember) {
+        match self.snapshot.get_mut().filter(|_| std::mem::take(self.was_read.get_mut())).and_then(Arc::get_mut) {
+            Some(snapshot) => snapshot.set(member.clone()),
+            None => self.snapshot = OnceLock::new(),
+        }
+        let SnapshotMember { mailbox_id, tag, count } = member;
+        if count > 0 {
+            self.members.insert(mailbox_id, Joined { tag, count });
+        } else {
+            self.members.remove(&mailbox_id);
+        }
     }
 }
 
@@ -288,7 +305,14 @@ impl GroupView {
 
     /// Returns the groups that have members, sorted by name.
     pub(crate) fn names(&self, scope: &str) -> Vec<Text> {
-        self.read().scopes.get(scope).map(|scope| scope.groups.keys().cloned().collect()).unwrap_or_default()
+        self.names_from(scope, "", usize::MAX)
+    }
+
+    pub(crate) fn names_from(&self, scope: &str, first: &str, limit: usize) -> Vec<Text> {
+        let state = self.read();
+        let range = (Bound::Included(first), Bound::Unbounded);
+        let groups = state.scopes.get(scope).into_iter().flat_map(|scope| scope.groups.range::<str, _>(range));
+        groups.take(limit).map(|(name, _)| name.clone()).collect()
     }
 
     /// Subscribes to one group of the scope, or to all. Returns `None` if the node has stopped.
@@ -305,19 +329,15 @@ impl GroupView {
         Some(subscribers.add(Some(Event::Snapshot(snapshot(groups, group)))))
     }
 
-    pub(crate) fn unsubscribe(&self, scope: &str, group: Option<&Text>, queue: &Arc<Queue<GroupEvent>>) {
+    pub(crate) fn unsubscribe(&self, scope: &str, group: Option<&Text>) {
         let mut state = self.write();
         let Some(GroupScope { scope_subscribers, group_subscribers, .. }) = state.scopes.get_mut(scope) else { return };
         match group {
-            None => scope_subscribers.remove(queue),
-            Some(group) => {
-                if let Some(subscribers) = group_subscribers.get_mut(group) {
-                    subscribers.remove(queue);
-                    if subscribers.is_empty() {
-                        group_subscribers.remove(group);
-                    }
-                }
+            None => _ = scope_subscribers.remove(),
+            Some(group) if group_subscribers.get_mut(group).is_some_and(Subscribers::remove) => {
+                group_subscribers.remove(group);
             }
+            Some(_) => {}
         }
         state.remove_if_empty(scope);
     }
@@ -470,12 +490,7 @@ impl State {
             return self.remove_if_empty(scope);
         }
         let entry = groups.entry(group.clone()).or_default();
-        entry.snapshot = OnceLock::new();
-        if count > 0 {
-            entry.members.insert(mailbox_id, Joined { tag, count });
-        } else {
-            entry.members.remove(&mailbox_id);
-        }
+        entry.set(SnapshotMember { mailbox_id, tag, count });
         if entry.members.is_empty() {
             groups.remove(&group);
         }
@@ -520,6 +535,35 @@ impl GroupSnapshot {
         Self { nodes: nodes.collect(), serials, members, nearest: Mutex::default(), local: Mutex::default() }
     }
 
+    /// Adds, changes or removes one member.
+    fn set(&mut self, member: SnapshotMember) {
+        (self.nearest, self.local) = Default::default();
+        self.serials.take_if(|_| self.members.first().is_some_and(|first| first.tag != member.tag));
+        let node = member.mailbox_id.node().clone();
+        let (at, is_new) = match self.members.binary_search_by(|other| other.mailbox_id.cmp(&member.mailbox_id)) {
+            Ok(at) if member.count > 0 => return self.members[at] = member,
+            Ok(at) => (at, false),
+            Err(at) => (at, true),
+        };
+        if is_new {
+            self.serials.iter_mut().for_each(|serials| serials.insert(at, member.mailbox_id.serial()));
+            self.members.insert(at, member);
+        } else {
+            self.serials.iter_mut().for_each(|serials| _ = serials.remove(at));
+            self.members.remove(at);
+        }
+        let own = self.nodes.binary_search_by(|(other, _)| other.cmp(&node)).unwrap_or_else(|own| {
+            self.nodes.insert(own, (node, at..at));
+            own
+        });
+        let moved = |position: usize| if is_new { position + 1 } else { position - 1 };
+        self.nodes[own].1.end = moved(self.nodes[own].1.end);
+        self.nodes[own + 1..].iter_mut().for_each(|(_, range)| *range = moved(range.start)..moved(range.end));
+        if self.nodes[own].1.is_empty() {
+            self.nodes.remove(own);
+        }
+    }
+
     /// Returns the serials of the members with a tag on the node at this position. `except` is sorted.
     pub(crate) fn recipients(&self, node: usize, tag: &str, except: &[MailboxId]) -> Cow<'_, [u64]> {
         let (node, range) = &self.nodes[node];
@@ -558,5 +602,33 @@ fn snapshot(groups: &BTreeMap<Text, GroupEntry>, selected: Option<&Text>) -> Vec
     match selected {
         Some(name) => groups.get_key_value(name).map(all).unwrap_or_default(),
         None => groups.iter().flat_map(all).collect(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::id::NodeName;
+
+    #[test]
+    fn changed_snapshot_equals_a_new_one() {
+        let mut rng = fastrand::Rng::with_seed(1);
+        let mut entry = GroupEntry::default();
+        for _ in 0..5000 {
+            let node = NodeId::new(NodeName::parse(&format!("n{}@h", rng.u8(..4))).unwrap(), 1);
+            let serial = rng.u64(..4);
+            let tag = Text::from(if serial == 3 && node.name().local() == "n0" { "other" } else { "tag" });
+            let mailbox_id = MailboxId::new(node, serial);
+            let count = rng.u32(u32::from(!entry.members.contains_key(&mailbox_id))..3);
+            entry.set(SnapshotMember { mailbox_id, tag, count });
+            if rng.u8(..20) > 0 {
+                let content = |snapshot: &GroupSnapshot| {
+                    let recipients =
+                        (0..snapshot.nodes.len()).map(|node| snapshot.recipients(node, "tag", &[]).into_owned());
+                    format!("{:?} {:?} {:?}", snapshot.members, snapshot.nodes, Vec::from_iter(recipients))
+                };
+                assert_eq!(content(&entry.snapshot()), content(&GroupSnapshot::new(&entry.members)));
+            }
+        }
     }
 }

@@ -6,7 +6,8 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::hash::{BuildHasher, RandomState};
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::ops::Bound;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::task::{Context, Poll, ready};
 
@@ -126,12 +127,10 @@ impl NameView {
     pub(crate) fn remember_own(&self, own: &NodeId) {
         for table in self.tables.values() {
             let mut withdrawn = lock(&table.withdrawn);
-            for shard in 0..SHARDS {
-                table.visit(shard, |name, owner| {
-                    if owner.mailbox_id.node() == own {
-                        withdrawn.insert(name.into(), owner.clone());
-                    }
-                });
+            for shard in &table.shards {
+                let shard = shard.read().unwrap_or_else(PoisonError::into_inner);
+                let of_node = shard.iter().filter(|(_, owner)| owner.mailbox_id.node() == own);
+                withdrawn.extend(of_node.map(|(name, owner)| (name.clone(), owner.clone())));
             }
         }
     }
@@ -250,7 +249,7 @@ impl NameView {
 }
 
 /// Number of shards, each with its own lock. Must be a power of two.
-pub(crate) const SHARDS: usize = 64;
+const SHARDS: usize = 64;
 
 /// Maximum number of tags that are shared between names.
 const MAX_SHARED_TAGS: usize = 64;
@@ -265,7 +264,8 @@ pub(crate) struct NameTable {
     /// Names come from peers, so they are hashed with a random key to prevent deliberate collisions.
     hasher: RandomState,
     shards: Box<[RwLock<HashMap<Text, NameOwner, RandomState>>]>,
-    len: AtomicUsize,
+    /// The keys of all shards. No other lock follows this one.
+    ordered: Mutex<BTreeSet<Text>>,
     /// Locked during each change, so that a snapshot never contains half of one.
     subscribers: Mutex<NameSubscribers>,
     /// Registrations of this node, by mailbox and name.
@@ -283,7 +283,7 @@ impl NameTable {
             tags: Mutex::default(),
             shards: (0..SHARDS).map(|_| RwLock::new(HashMap::with_hasher(hasher.clone()))).collect(),
             hasher,
-            len: AtomicUsize::new(0),
+            ordered: Mutex::default(),
             subscribers: Mutex::default(),
             registrations: Mutex::default(),
             withdrawn: Mutex::default(),
@@ -319,32 +319,24 @@ impl NameTable {
 
     /// Returns all names that have an owner, sorted by name.
     pub(crate) fn entries(&self) -> Vec<NameEntry> {
-        let mut entries = self.collect(|_| true);
-        entries.sort_unstable_by(|a, b| a.name.cmp(&b.name));
-        entries
+        self.page("", None, usize::MAX).0
     }
 
-    /// Calls `visit` with each name of a shard and its owner, in any order.
-    pub(crate) fn visit(&self, shard: usize, mut visit: impl FnMut(&str, &NameOwner)) {
-        let shard = self.shards[shard].read().unwrap_or_else(PoisonError::into_inner);
-        for (name, owner) in shard.iter() {
-            visit(name, owner);
-        }
+    /// Returns up to `limit` names with a prefix in ascending order, and the position of further ones.
+    pub(crate) fn page(&self, prefix: &str, after: Option<&str>, limit: usize) -> (Vec<NameEntry>, Option<Text>) {
+        let start = after.filter(|after| *after >= prefix).map_or(Bound::Included(prefix), Bound::Excluded);
+        let ordered = lock(&self.ordered);
+        let names = ordered.range::<str, _>((start, Bound::Unbounded)).take_while(|name| name.starts_with(prefix));
+        let names: Vec<_> = names.take(limit).cloned().collect();
+        drop(ordered);
+        let next = names.last().filter(|_| names.len() == limit).cloned();
+        let entry = |name: Text| self.with_owner(&name, |owner| NameEntry::new(name.clone(), owner));
+        (names.into_iter().filter_map(entry).collect(), next)
     }
 
     /// Returns the number of names that have an owner.
     pub(crate) fn len(&self) -> usize {
-        self.len.load(Ordering::Relaxed)
-    }
-
-    fn collect(&self, wanted: impl Fn(&str) -> bool) -> Vec<NameEntry> {
-        let mut entries = Vec::new();
-        for shard in &self.shards {
-            let shard = shard.read().unwrap_or_else(PoisonError::into_inner);
-            let wanted = shard.iter().filter(|(name, _)| wanted(name));
-            entries.extend(wanted.map(|(name, owner)| NameEntry::new(name.clone(), owner)));
-        }
-        entries
+        lock(&self.ordered).len()
     }
 
     /// Replaces the tag with the shared copy, if there is one.
@@ -378,8 +370,8 @@ impl NameTable {
         drop(shard);
         let before = before.map(|before| NameEntry::new(name.clone(), &before));
         match (&before, &after) {
-            (None, Some(_)) => drop(self.len.fetch_add(1, Ordering::Relaxed)),
-            (Some(_), None) => drop(self.len.fetch_sub(1, Ordering::Relaxed)),
+            (None, Some(_)) => _ = lock(&self.ordered).insert(name.clone()),
+            (Some(_), None) => _ = lock(&self.ordered).remove(name),
             _ => {}
         }
         if before == after {
@@ -432,11 +424,7 @@ impl NameTable {
             NameSelector::Name(name) => {
                 self.with_owner(name, |owner| NameEntry::new(name.clone(), owner)).into_iter().collect()
             }
-            NameSelector::Family(prefix) => {
-                let mut entries = self.collect(|name| name.starts_with(&**prefix));
-                entries.sort_unstable_by(|a, b| a.name.cmp(&b.name));
-                entries
-            }
+            NameSelector::Family(prefix) => self.page(prefix, None, usize::MAX).0,
             NameSelector::All => self.entries(),
         }
     }
@@ -447,7 +435,7 @@ impl NameTable {
         for shard in &self.shards {
             shard.write().unwrap_or_else(PoisonError::into_inner).clear();
         }
-        self.len.store(0, Ordering::Relaxed);
+        lock(&self.ordered).clear();
         subscribers.close();
         drop(subscribers);
         for registration in std::mem::take(&mut *lock(&self.registrations)).into_values() {
@@ -516,15 +504,16 @@ impl NameSubscribers {
         }
     }
 
-    fn remove(&mut self, names: &NameSelector, queue: &Arc<Queue<QueuedNameEvent>>) {
+    fn remove(&mut self, names: &NameSelector) {
         let (map, key) = match names {
             NameSelector::Name(name) => (&mut self.names, name),
             NameSelector::Family(prefix) => (&mut self.families, prefix),
-            NameSelector::All => return self.all.remove(queue),
+            NameSelector::All => {
+                self.all.remove();
+                return;
+            }
         };
-        let Some(subscribers) = map.get_mut(key) else { return };
-        subscribers.remove(queue);
-        if subscribers.is_empty() {
+        if map.get_mut(key).is_some_and(Subscribers::remove) {
             map.remove(key);
         }
     }
@@ -563,7 +552,7 @@ impl NameSubscriber {
 
 impl Drop for NameSubscriber {
     fn drop(&mut self) {
-        lock(&self.table.subscribers).remove(&self.names, &self.queue);
+        lock(&self.table.subscribers).remove(&self.names);
     }
 }
 

@@ -43,10 +43,11 @@ impl PublicationView {
             return None;
         }
         // Removed here, because a topic without subscribers may never receive another publication.
-        state.topics.retain(|_, subscribers| {
-            subscribers.remove_dropped();
-            !subscribers.is_empty()
-        });
+        if state.topics.len() == state.topics.capacity() {
+            state.topics.retain(|_, subscribers| !subscribers.are_all_dropped());
+            let len = state.topics.len();
+            state.topics.reserve(len);
+        }
         Some(state.topics.entry(topic.to_owned()).or_default().add(None))
     }
 

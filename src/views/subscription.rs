@@ -157,12 +157,15 @@ impl<T> QueueState<T> {
 /// Subscribers to the same items. Dropped subscriptions are removed with the next change.
 #[derive(Debug)]
 pub(crate) struct Subscribers<T> {
+    /// Has those of dropped subscriptions until the next change, or until it must grow.
     queues: Vec<Weak<Queue<T>>>,
+    /// Number of queues that were added and not removed.
+    open: usize,
 }
 
 impl<T> Default for Subscribers<T> {
     fn default() -> Self {
-        Self { queues: Vec::new() }
+        Self { queues: Vec::new(), open: 0 }
     }
 }
 
@@ -170,21 +173,28 @@ impl<T> Subscribers<T> {
     pub(crate) fn add(&mut self, first: Option<T>) -> Arc<Queue<T>> {
         let state = QueueState { unread: first.into_iter().collect(), reader: None, is_closed: false };
         let queue = Arc::new(Queue { state: Mutex::new(state) });
-        self.remove_dropped();
+        if self.queues.len() == self.queues.capacity() {
+            self.queues.retain(|queue| queue.strong_count() > 0);
+            self.queues.reserve(self.queues.len());
+        }
+        self.open += 1;
         self.queues.push(Arc::downgrade(&queue));
         queue
     }
 
-    pub(crate) fn remove(&mut self, queue: &Arc<Queue<T>>) {
-        self.queues.retain(|other| !std::ptr::eq(other.as_ptr(), Arc::as_ptr(queue)));
+    /// Counts a subscription that is being dropped. Returns whether it was the last one.
+    pub(crate) fn remove(&mut self) -> bool {
+        self.open = self.open.saturating_sub(1);
+        self.is_empty()
     }
 
-    pub(crate) fn remove_dropped(&mut self) {
-        self.queues.retain(|queue| queue.strong_count() > 0);
-    }
-
+    /// Is right only for subscriptions that [remove](Self::remove) themselves.
     pub(crate) fn is_empty(&self) -> bool {
-        self.queues.is_empty()
+        self.open == 0
+    }
+
+    pub(crate) fn are_all_dropped(&self) -> bool {
+        self.queues.iter().all(|queue| queue.strong_count() == 0)
     }
 
     /// Adds an item to each queue. For full queues, `on_full` adds it instead, and drops others.

@@ -136,7 +136,7 @@ fn missing_name_or_secret_is_an_error() {
 fn error_names_its_variable() {
     let too_many = "10.0.0.1,10.0.0.2,10.0.0.3,10.0.0.4,10.0.0.5";
     for (name, values) in [
-        ("NODE_NAME", &["shop", "shop@0.0.0.0", "a@h:port"][..]),
+        ("NODE_NAME", &["10.0.0.2", "shop:port", "shop@0.0.0.0", "a@h:port"][..]),
         ("CLUSTER", &["Shop", "a b"]),
         ("SEEDS", &["a:b", "h:0", "a@h:0", "0.0.0.0", "a@0.0.0.0", "ws://h"]),
         ("DNS", &["a@h"]),
@@ -361,13 +361,17 @@ async fn calls_to_a_group_follow_the_leader() {
     assert!(caller.voters().unwrap_err().to_string().starts_with("DISTRIBUTE_VOTERS: it is not set"));
     let client = LeadingClient::new(&caller, LEADERS);
     let first = leaders.recv().await.unwrap();
+    caller.ready().await.unwrap();
+    tokio::time::sleep(secs(1)).await;
     assert_eq!(client.host().await, Ok(first));
 
     world.network.freeze(ip(first));
     let running = tokio::spawn(client.host().into_future());
     let second = leaders.recv().await.unwrap();
-    assert_eq!(within(secs(1), client.host().into_future()).await, Ok(second));
     assert_eq!(within(secs(1), running).await.unwrap(), Ok(second));
+    for _ in 0..20 {
+        assert_eq!(within(kit::millis(100), client.host().into_future()).await, Ok(second));
+    }
     world.network.thaw(ip(first));
     for _ in 0..100 {
         tokio::time::sleep(kit::millis(100)).await;

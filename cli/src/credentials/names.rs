@@ -78,10 +78,7 @@ pub(super) fn doubt(guest: &NodeName) -> Option<&'static str> {
     doubts.into_iter().find_map(|(applies, doubt)| applies.then_some(doubt))
 }
 
-/// Returns whether two names differ, but only in case or in characters outside of ASCII.
-pub(super) fn resembles(one: &NodeName, other: &NodeName) -> bool {
-    fn outline(name: &NodeName) -> impl Iterator<Item = u8> {
-        short(name).bytes().filter(u8::is_ascii).map(|byte| byte.to_ascii_lowercase())
-    }
-    short(one) != short(other) && outline(one).eq(outline(other))
+/// Returns the part that names have in common if they differ only in case or in characters outside of ASCII.
+pub(super) fn outline(name: &NodeName) -> Vec<u8> {
+    short(name).bytes().filter(u8::is_ascii).map(|byte| byte.to_ascii_lowercase()).collect()
 }

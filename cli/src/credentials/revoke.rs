@@ -1,5 +1,6 @@
 //! The command that changes and prints a list of revocations.
 
+use std::collections::HashMap;
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
@@ -83,9 +84,12 @@ impl Revoke {
             list.revoke(name, *until);
         }
         list.save(&self.list).map_err(failed)?;
+        let mut latest = HashMap::new();
+        for (name, until) in &entries {
+            latest.entry(short(name)).and_modify(|time: &mut SystemTime| *time = *until.max(time)).or_insert(*until);
+        }
         for (name, until) in list.iter() {
-            let requested = entries.iter().filter(|entry| short(&entry.0) == short(name)).map(|entry| entry.1);
-            let Some(requested) = requested.max() else { continue };
+            let Some(&requested) = latest.get(short(name)) else { continue };
             if until > requested {
                 warn(format_args!("warning: {} keeps its later entry; --replace lowers it", shown(name)));
             }
@@ -98,8 +102,10 @@ impl Revoke {
     fn entries(&self, list: &Revocations) -> Result<Vec<Entry>, Failure> {
         let until = self.issued_until.unwrap_or_else(SystemTime::now);
         let mut entries = Vec::new();
+        let mut by_outline = HashMap::<_, Vec<_>>::new();
+        list.iter().for_each(|(name, _)| by_outline.entry(names::outline(name)).or_default().push(name));
         for TypedName { literal, trimmed } in &self.guests {
-            warn_of_doubts(literal, list);
+            warn_of_doubts(literal, by_outline.get(&names::outline(literal)).map_or(&[], Vec::as_slice));
             entries.push((literal.clone(), until));
             if literal != trimmed {
                 let [literal, other] = [literal, trimmed].map(shown);
@@ -118,7 +124,8 @@ impl Revoke {
     }
 
     fn remove_entries(&self, old: &Revocations, output: &Output) -> Result<(), Failure> {
-        let find = |guest| old.iter().map(|(name, _)| name).find(|name| short(name) == short(guest));
+        let listed: HashMap<_, _> = old.iter().map(|(name, _)| (short(name), name)).collect();
+        let find = |guest| listed.get(short(guest)).copied();
         let mut list = old.clone();
         let mut removed = Vec::new();
         for TypedName { literal, trimmed } in &self.guests {
@@ -138,9 +145,9 @@ impl Revoke {
     }
 }
 
-fn warn_of_doubts(guest: &NodeName, list: &Revocations) {
+fn warn_of_doubts(guest: &NodeName, with_same_outline: &[&NodeName]) {
     let similar = || {
-        let (other, _) = list.iter().find(|(other, _)| names::resembles(guest, other))?;
+        let other = with_same_outline.iter().find(|other| short(other) != short(guest))?;
         Some(format!("the list has the similar name {}", shown(other)))
     };
     if let Some(doubt) = names::doubt(guest).map(str::to_owned).or_else(similar) {

@@ -94,7 +94,7 @@ async fn node_is_ready_from_the_end_of_its_start_to_its_drain() {
     assert!(futures_util::FutureExt::now_or_never(node.stopped()).is_none());
     assert_ready(0, "is serving");
     let other = [("NODE_NAME", &*name.replace("shop", "desk")), settings[2]];
-    assert!(cluster.run_with(&other, "--timeout 20 ready").1.contains("another node responds"));
+    assert!(cluster.run_with(&other, "--timeout 20 ready").1.contains("is another node"));
     node.drain().await;
     assert_ready(1, "draining");
     node.shutdown().await;

@@ -113,7 +113,7 @@ impl Section {
         let mut draft = Draft::new(self, now, room);
         for (name, window) in &mut self.windows {
             window.handle_timeout(now);
-            if cfg!(debug_assertions) {
+            if cfg!(feature = "_self-checks") {
                 window.assert_invariants();
             }
             let mut dead = 0;

@@ -36,7 +36,7 @@ use crate::util::tasks::spawn_boxed;
 /// | find receivers by name or group | [`registry`](Self::registry), [`groups`](Self::groups) |
 /// | notice the end of a mailbox or node | [`monitor`](Self::monitor), [`monitor_until_dead`](Self::monitor_until_dead) |
 /// | see the members, and share values with them | [`membership`](Self::membership), [`gossip`](Self::gossip) |
-/// | elect a leader | [`election`](Self::election) |
+/// | elect a leader | [`election`](Self::election), [`voters`](Self::voters) |
 /// | manage sessions with other nodes | [`connect`](Self::connect), [`disconnect`](Self::disconnect), [`sessions`](Self::sessions), [`subscribe`](Self::subscribe), [`ping`](Self::ping), [`identify`](Self::identify) |
 /// | inspect this node | [`name`](Self::name), [`id`](Self::id), [`local_addr`](Self::local_addr), [`config`](Self::config), [`health`](Self::health), [`stats`](Self::stats) |
 /// | change cookies and certificates | [`trust`](Self::trust) |

@@ -112,6 +112,7 @@ impl Registry {
         self.counters.claims += 1;
         self.on_search(scope, now);
         self.timers.insert((claim.deadline, Timer::Deadline(id)));
+        self.claims_by_mailbox.insert((claim.request.serial, claim.request.name.clone(), id));
         self.claims.insert(id, claim);
         self.attempt(id, now);
     }
@@ -221,7 +222,7 @@ impl Registry {
         match response {
             RegistryResponse::Granted { .. } if is_writing => self.retry_later(id, now),
             RegistryResponse::Granted { claimed_at, after } => {
-                let Some(claim) = self.claims.remove(&id) else { return };
+                let Some(claim) = self.take_claim(id) else { return };
                 self.advance_clock(claimed_at, now);
                 if let Some(scope_state) = self.scopes.get_mut(&claim.request.scope) {
                     scope_state.selection.on_arbiter_found();
@@ -337,7 +338,7 @@ impl Registry {
     /// Removes a claim or a request to an owner. Returns whether it was pending.
     fn remove_request(&mut self, id: RequestId, now: Instant) -> bool {
         let was_owner_request = self.forget_owner_request(id);
-        let Some(claim) = self.claims.remove(&id) else { return was_owner_request };
+        let Some(claim) = self.take_claim(id) else { return was_owner_request };
         self.withdraw_claim(id, &claim, now);
         true
     }
@@ -393,8 +394,20 @@ impl Registry {
     }
 
     pub(super) fn claims_name(&self, scope: &Text, name: &Text, serial: u64) -> bool {
-        let mut requests = self.claims.values().map(|claim| &claim.request);
-        requests.any(|request| request.scope == *scope && request.name == *name && request.serial == serial)
+        let mut claims = self.claims_of(serial, name.clone()).take_while(|(other, _)| *other == name);
+        claims.any(|(_, id)| self.claims[&id].request.scope == *scope)
+    }
+
+    /// Returns the claims of a mailbox in the order of their names, from one name on.
+    fn claims_of(&self, serial: u64, first: Text) -> impl Iterator<Item = (&Text, RequestId)> {
+        let claims = self.claims_by_mailbox.range((serial, first, RequestId(0))..);
+        claims.take_while(move |(other, ..)| *other == serial).map(|(_, name, id)| (name, *id))
+    }
+
+    fn take_claim(&mut self, id: RequestId) -> Option<PendingClaim> {
+        let claim = self.claims.remove(&id)?;
+        self.claims_by_mailbox.remove(&(claim.request.serial, claim.request.name.clone(), id));
+        Some(claim)
     }
 
     /// Releases the names and cancels the claims of a mailbox that has closed.
@@ -404,8 +417,7 @@ impl Registry {
             self.write(&scope, &name, EntryState::Gone(EndReason::Closed), AfterWrite::Nothing);
         }
         self.end_transfers_of(serial);
-        let claims = self.claims.iter().filter(|(_, claim)| claim.request.serial == serial).map(|(id, _)| *id);
-        let claims: Vec<RequestId> = claims.collect();
+        let claims: Vec<RequestId> = self.claims_of(serial, Text::default()).map(|(_, id)| id).collect();
         let mailbox = MailboxId::new(self.id.clone(), serial);
         for id in claims {
             self.fail(id, RegistryError::MailboxClosed(mailbox.clone()), now);

@@ -68,11 +68,11 @@ impl Registry {
         }
         let after = scope_state.names.get(name).and_then(|entry| entry.released());
         // The claimant repeats its claim, so its previous attempt has ended.
-        let is_of_name = |round: &ClaimRound| round.received.is_of_name(scope, name);
-        let previous = self.rounds.iter().find(|(_, round)| is_of_name(round) && round.received.claim_id == *claim_id);
-        let previous = previous.map(|(id, _)| *id);
+        let key = (scope.clone(), name.clone());
+        let previous =
+            self.round_of_name.get(&key).copied().filter(|id| self.rounds[id].received.claim_id == *claim_id);
         let waiting = previous.and_then(|id| self.take_round(id)).map(|round| round.waiting).unwrap_or_default();
-        if let Some(round) = self.rounds.values_mut().find(|round| is_of_name(round)) {
+        if let Some(round) = self.round_of_name.get(&key).and_then(|id| self.rounds.get_mut(id)) {
             // Only one claim per node may wait, so that no node can block the others.
             return match round.waiting.iter_mut().find(|other| other.claim_id.node == claim_id.node) {
                 Some(same) if same.claim_id == *claim_id => *same = received,
@@ -110,6 +110,7 @@ impl Registry {
             waiting,
         };
         self.rounds.insert(id, round);
+        self.round_of_name.insert(key, id);
         self.timers.insert((due, Timer::Round(id)));
         self.start_voting(id, now);
     }
@@ -421,6 +422,7 @@ impl Registry {
 
     fn take_round(&mut self, id: RoundId) -> Option<ClaimRound> {
         let round = self.rounds.remove(&id)?;
+        self.round_of_name.remove(&(round.received.claim.scope.clone(), round.received.claim.name.clone()));
         self.timers.remove(&(round.due, Timer::Round(id)));
         self.quotas.remove_request(&round.received.claim_id.node);
         Some(round)

@@ -1,6 +1,7 @@
 //! The lines of a node file.
 
 use std::collections::{BTreeMap, HashMap};
+use std::io::ErrorKind;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -26,7 +27,11 @@ impl NodeFile {
         let failed = |reason: String| SettingsError::new(format!("node file {}", path.display()), None, reason);
         let unreadable = |error| failed(format!("cannot read it: {error}"));
         let absolute: Arc<Path> = std::path::absolute(path).map_err(unreadable)?.into();
-        let files::Content { bytes, exposed_mode } = files::read(path, MAX_NODE_FILE).map_err(unreadable)?;
+        let files::Content { bytes, exposed_mode } =
+            files::read(path, MAX_NODE_FILE).map_err(|error| match error.kind() {
+                ErrorKind::FileTooLarge => failed(error.to_string()),
+                _ => unreadable(error),
+            })?;
         let text = decode_text(&bytes).ok_or_else(|| failed("it is not UTF-8".to_owned()))?;
         let values = parse(&absolute, &text)?;
         Ok(Self { path: absolute, values, exposed_mode })
