@@ -45,7 +45,8 @@ const DOCUMENT: &str = "openapi.json";
 ///
 /// A request gets status 400 if it breaks a range, a length or a pattern of its schema, such as `#[schemars(range(min = 1))]`, or
 /// the format of a URL or an IP address. In a pattern, `\w` and `\d` match only ASCII. A rule also applies under each alias of its
-/// field. Under the alias of a variant, the rules of all variants with the same structure apply.
+/// field. Within a flattened, tagged or untagged type, the alias of a variant must obey the rules of all variants with the same
+/// structure. The attribute `required`, and an `enum` or another `format` on a plain text, only describe a request.
 ///
 /// The tag of an enum must be a string. A request with a tagged enum must not have a list in place of an object.
 ///

@@ -70,7 +70,7 @@ impl Rules {
     pub(crate) fn check(&self, body: &[u8]) -> Result<(), Failure> {
         let value = serde_json::from_slice::<Value>(body).map_err(|error| invalid("JSON", &error.to_string()))?;
         let too_complex = |TooComplex| Failure::invalid("the request is nested too deeply, or has too many aliases");
-        let outcome = Check::new(self, body.len()).run(&value).map_err(too_complex)?;
+        let outcome = Check::new(self, &value, body.len()).run().map_err(too_complex)?;
         let Some(Violation { path, expected }) = outcome.violation else { return Ok(()) };
         let path: String = path.into_iter().rev().collect();
         let place = if path.is_empty() { "the request" } else { path.trim_start_matches('.') };

@@ -42,7 +42,7 @@ pub enum SendError {
     /// not sent, and the next send works again. The error counts as permanent, so that no retry hides it.
     ///
     /// A node discards the unread messages of a mailbox that closes, and those that arrive afterwards. Messages that are unread
-    /// when it stops count too. It discards a cast if it does not serve the method, is overloaded, or is draining. The error
+    /// when it stops count too. It discards a cast if it does not serve the method, cannot read it, is overloaded, or is draining. The error
     /// occurs once for all senders of a node together. Nodes of version 0.1 do not report what they discard.
     #[error("{0} has discarded earlier messages to this destination")]
     Discarded(NodeId),

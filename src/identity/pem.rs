@@ -139,7 +139,9 @@ impl PemText {
     }
 
     pub(crate) fn read_revocations(path: &Path) -> Result<Self, IdentityError> {
-        Self::read(path, MAX_REVOCATIONS)
+        let list = Self::read(path, MAX_REVOCATIONS)?;
+        // A pipe has its content only once.
+        Ok(if path.is_file() { list } else { Self { origin: Origin::Given(list.place()), ..list } })
     }
 
     pub(crate) fn read(path: &Path, max: u64) -> Result<Self, IdentityError> {

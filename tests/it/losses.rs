@@ -365,6 +365,11 @@ async fn cast_reports_that_an_earlier_one_was_rejected() {
         sleep(secs(1)).await;
         assert_eq!(cast(to).await, Err(SendError::Discarded(rejecting.id())), "{to}");
     }
+    let of_other_type = callee.handle_inline(Method::<String, ()>::new("note"), drop).unwrap();
+    cast(0).await.unwrap();
+    sleep(secs(1)).await;
+    assert_eq!(cast(0).await, Err(SendError::Discarded(callee.id())));
+    of_other_type.stop();
     callee.handle_inline(NOTE, drop).unwrap();
     for to in [0, 1, 0, 1] {
         cast(to).await.unwrap();

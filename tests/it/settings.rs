@@ -293,6 +293,8 @@ async fn name_has_loopback_only_for_seeds_on_loopback() {
     let node = builder(&[("NODE_NAME", "shop:0"), ("SEEDS", "127.0.0.1:9")]).unwrap().start().await.unwrap();
     assert_eq!((node.name().host(), node.local_addr().ip().is_loopback()), ("127.0.0.1", true));
     node.shutdown().await;
+    let error = builder(&[("NODE_NAME", "shop:0"), ("BIND", "127.0.0.1")]).unwrap().start().await.unwrap_err();
+    assert!(format!("{error:?}").contains("no address that other machines reach"), "{error:?}");
 }
 
 #[tokio::test]

@@ -190,7 +190,7 @@ impl<T: Message> Consumer<T> {
     ///
     /// A running handler is dropped when its worker is notified, and later messages of the key wait for that. Whatever that
     /// handler still [sends](super::Queues::send) to the same queue and key is discarded too, so a job that sends its own next
-    /// run ends. Messages that are still in an outbox arrive later, and run. For a reminder of an entity, use its timer.
+    /// run ends. A task that it has spawned is not dropped, and its messages run. So do those that are still in an outbox. For a reminder of an entity, use its timer.
     ///
     /// The queue still remembers the [id](super::Sending::id) of a discarded message, so use a new id if you send it again.
     ///

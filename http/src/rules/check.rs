@@ -8,7 +8,7 @@ use std::ptr;
 use serde_json::{Map, Number, Value};
 
 use super::Rules;
-use super::aliases::{Aliases, TooComplex};
+use super::aliases::{Aliases, Tag, TooComplex};
 
 /// Limits for the schemas that a request visits: in all, and within each other. Nested untagged enums could otherwise take
 /// exponential time, and a schema that only refers to itself would never end.
@@ -53,6 +53,8 @@ pub(super) struct Outcome {
     pub(super) violation: Option<Violation>,
     /// Whether serde would take a number for this variant, and try no later one.
     is_misread: bool,
+    /// Whether a broken rule may be one of a type, so that serde tries the next variant.
+    may_be_refused: bool,
 }
 
 pub(super) struct Violation {
@@ -65,6 +67,7 @@ impl Outcome {
     fn add(&mut self, other: Self) {
         self.fit = self.fit.max(other.fit);
         self.is_misread |= other.is_misread;
+        self.may_be_refused |= other.may_be_refused;
         self.violation = self.violation.take().or(other.violation);
     }
 
@@ -85,6 +88,11 @@ impl Outcome {
         self.rank() == (Fit::Exact, false)
     }
 
+    fn unless_refused(mut self, may_be_of_type: bool) -> Self {
+        self.may_be_refused = may_be_of_type && self.violation.is_some();
+        self
+    }
+
     fn of_rule(expected: Option<String>) -> Self {
         Self { violation: expected.map(|expected| Violation { path: Vec::new(), expected }), ..Self::default() }
     }
@@ -94,21 +102,22 @@ pub(super) struct Check<'a> {
     rules: &'a Rules,
     steps: usize,
     depth: usize,
+    request: &'a Value,
     aliases: Aliases<'a>,
     /// A variant, and a value whose tag counts as an alias of it.
     renamed: Option<(&'a Value, &'a Value)>,
 }
 
 impl<'a> Check<'a> {
-    pub(super) fn new(rules: &'a Rules, size: usize) -> Self {
+    pub(super) fn new(rules: &'a Rules, request: &'a Value, size: usize) -> Self {
         let steps = STEPS_PER_BYTE.saturating_mul(size).max(MIN_STEPS);
-        Self { rules, steps, depth: 0, aliases: Aliases::default(), renamed: None }
+        Self { rules, steps, depth: 0, request, aliases: Aliases::default(), renamed: None }
     }
 
-    pub(super) fn run(mut self, request: &'a Value) -> Result<Outcome, TooComplex> {
+    pub(super) fn run(mut self) -> Result<Outcome, TooComplex> {
         loop {
-            let outcome = self.visit(&self.rules.root, request)?;
-            if !self.aliases.resolve(request, self.rules.read)? {
+            let outcome = self.visit(&self.rules.root, self.request)?;
+            if !self.aliases.resolve(self.request, self.rules.read)? {
                 return Ok(outcome);
             }
         }
@@ -133,7 +142,7 @@ impl<'a> Check<'a> {
         // Within a flattened or tagged type, serde reads a number as the position of a variant.
         if let Some(name) = tag_fields(schema.get("properties")).find(|name| value[name].is_number()) {
             let violation = Violation { path: vec![format!(".{name}")], expected: "the name of a variant".to_owned() };
-            return Ok(Outcome { fit: Fit::Partial, violation: Some(violation), is_misread: false });
+            return Ok(Outcome { fit: Fit::Partial, violation: Some(violation), ..Outcome::default() });
         }
         if !has_type(schema, value) || (has_other_tag(schema, value) && !self.is_renamed(schema, value)) {
             return Ok(Outcome { fit: Fit::None, ..Outcome::default() });
@@ -164,7 +173,8 @@ impl<'a> Check<'a> {
             let mut outcome = self.visit(variant, value)?;
             outcome.is_misread |= tag_fields(variant.get("properties")).any(|name| value[name] == position);
             outcome.is_misread &= self.has_required_fields(variant, value);
-            if outcome.is_valid() || outcome.is_misread {
+            // serde takes the first variant that it can read, and knows no rules.
+            if (outcome.fit == Fit::Exact && !outcome.may_be_refused) || outcome.is_misread {
                 return Ok(outcome);
             }
             if best.as_ref().is_none_or(|best| outcome.rank() < best.rank()) {
@@ -174,8 +184,8 @@ impl<'a> Check<'a> {
         Ok(best.unwrap_or_default())
     }
 
-    /// Returns the violation of a value that names its variant by an alias. serde does not tell which one that is, so the rules of
-    /// all variants apply that fit best.
+    /// Returns the outcome of a value that names its variant by an alias. If serde does not tell which one that is, the rules of all
+    /// variants apply that can be meant.
     fn visit_renamed(
         &mut self,
         parent: &Value,
@@ -185,30 +195,57 @@ impl<'a> Check<'a> {
         let Value::Object(fields) = value else { return Ok(None) };
         let mut outcomes = Vec::new();
         for variant in variants {
-            if tag_fields(variant.get("properties")).any(|name| value[name].is_string()) {
-                let outer = self.renamed.replace((variant, value));
-                outcomes.push(self.visit(variant, value)?);
-                self.renamed = outer;
-            } else if let Some(name) = only_field(variant)
-                && (parent["oneOf"].is_array() || variant["additionalProperties"] == false)
+            if let Some(tag) = tag_fields(variant.get("properties")).next()
+                && let (Some(alias), Some(name)) = (value[tag].as_str(), variant["properties"][tag]["const"].as_str())
             {
+                if self.may_be_alias(parent, Tag::Text(&value[tag]), alias, name)? {
+                    let outer = self.renamed.replace((variant, value));
+                    outcomes.push(self.visit(variant, value)?);
+                    self.renamed = outer;
+                }
+            } else if let Some(name) = only_field(variant) {
+                let is_alone = variant["additionalProperties"] == false;
+                let is_enum = if is_alone { fields.len() == 1 } else { parent["oneOf"].is_array() };
+                if !is_enum {
+                    continue;
+                }
                 for (alias, content) in fields.iter().filter(|(alias, _)| parent["properties"].get(alias).is_none()) {
-                    let mut outcome = self.visit(&variant["properties"][name], content)?;
-                    outcome.violation.iter_mut().for_each(|violation| violation.path.push(format!(".{alias}")));
-                    outcomes.push(outcome);
+                    if !is_alone || self.may_be_alias(parent, Tag::KeyOf(content), alias, name)? {
+                        let mut outcome = self.visit(&variant["properties"][name], content)?;
+                        outcome.violation.iter_mut().for_each(|violation| violation.path.push(format!(".{alias}")));
+                        // In an untagged enum, the entry may also be the field of a later variant.
+                        outcome.may_be_refused = true;
+                        outcomes.push(outcome);
+                    }
                 }
             }
         }
         let strictest = outcomes.into_iter().min_by_key(|outcome| (outcome.fit, outcome.violation.is_none()));
-        Ok(strictest
-            .filter(|outcome| outcome.violation.is_some())
-            .map(|outcome| Outcome { fit: Fit::Partial, ..outcome }))
+        Ok(strictest.filter(|outcome| outcome.violation.is_some()))
+    }
+
+    fn may_be_alias(
+        &mut self,
+        parent: &Value,
+        tag: Tag<'a>,
+        alias: &'a str,
+        name: &'a str,
+    ) -> Result<bool, TooComplex> {
+        let mut identify = |name| self.aliases.identify(parent, (tag, name), self.request, self.rules.read);
+        Ok(identify(alias)?.is_none() || identify(alias)? == identify(name)?)
     }
 
     fn visit_own(&mut self, schema: &'a Value, value: &'a Value) -> Result<Outcome, TooComplex> {
         match value {
-            Value::Number(number) => Ok(Outcome::of_rule(expected_number(schema, number))),
-            Value::String(text) => Ok(Outcome::of_rule(self.expected_text(schema, text))),
+            Value::Number(number) => {
+                Ok(Outcome::of_rule(expected_number(schema, number)).unless_refused(exceeds_type(schema, number)))
+            }
+            Value::String(text) => {
+                // Such as a `char`, a `Url` or a decimal number.
+                let is_typed =
+                    has_one_size(schema, "Length") || schema["format"].is_string() || has_type(schema, &0.into());
+                Ok(Outcome::of_rule(self.expected_text(schema, text)).unless_refused(is_typed))
+            }
             Value::Array(items) => self.visit_items(schema, items),
             Value::Object(fields) => {
                 let fit = if self.has_required_fields(schema, value) { Fit::Exact } else { Fit::Partial };
@@ -221,7 +258,8 @@ impl<'a> Check<'a> {
     }
 
     fn visit_items(&mut self, schema: &'a Value, items: &'a [Value]) -> Result<Outcome, TooComplex> {
-        let mut outcome = Outcome::of_rule(expected_size(schema, ["minItems", "maxItems"], items.len(), "items"));
+        let mut outcome = Outcome::of_rule(expected_size(schema, ["minItems", "maxItems"], items.len(), "items"))
+            .unless_refused(has_one_size(schema, "Items"));
         let is_set = schema["uniqueItems"] == true;
         if is_set && BTreeSet::from_iter(items.iter().map(Value::to_string)).len() < items.len() {
             outcome.add(Outcome::of_rule(Some("no equal items".to_owned())));
@@ -276,14 +314,15 @@ impl<'a> Check<'a> {
     fn visit_entry(&mut self, schema: &'a Value, name: &str, entry: &'a Value) -> Result<Outcome, TooComplex> {
         let patterns = || schema["patternProperties"].as_object().into_iter().flatten();
         let by_pattern = patterns().find(|(pattern, _)| self.rules.matches(pattern, name)).map(|(_, schema)| schema);
-        let entry_schema = by_pattern.unwrap_or_else(|| &schema["additionalProperties"]);
+        let entry_schema =
+            by_pattern.or_else(|| value_of_enum_map(schema)).unwrap_or_else(|| &schema["additionalProperties"]);
         let mut expected = self.expected_text(&schema["propertyNames"], name);
         let mut outcome = Outcome::default();
         if *entry_schema == false {
             outcome.fit = Fit::None;
             expected = expected.or_else(|| patterns().next().map(|(pattern, _)| format!("the pattern {pattern}")));
         }
-        let mut part = Outcome::of_rule(expected.map(|expected| format!("a key with {expected}")));
+        let mut part = Outcome::of_rule(expected.map(|expected| format!("a key with {expected}"))).unless_refused(true);
         part.add(self.visit(entry_schema, entry)?);
         outcome.add_part(part, || format!(".{name}"));
         Ok(outcome)
@@ -304,6 +343,28 @@ impl<'a> Check<'a> {
         required
             .all(|field| value.get(field).is_some() || names().any(|name| self.aliases.stands_for(schema, name, field)))
     }
+}
+
+/// Returns the schema of the values of a map whose keys are variants, which may have aliases.
+fn value_of_enum_map(schema: &Value) -> Option<&Value> {
+    let is_closed = schema["additionalProperties"] == false && schema["required"].is_null();
+    let mut values = schema["properties"].as_object().filter(|_| is_closed)?.values();
+    values.next().filter(|first| values.all(|other| other == *first))
+}
+
+/// Returns whether the schema may be that of a tuple, an array or a `char`.
+fn has_one_size(schema: &Value, unit: &str) -> bool {
+    schema.get(format!("min{unit}")).is_some_and(|min| *min == schema[format!("max{unit}")])
+}
+
+/// Returns whether the type of an integer cannot hold a number.
+fn exceeds_type(schema: &Value, number: &Number) -> bool {
+    let Some((sign, bits)) = schema["format"].as_str().and_then(|format| format.split_once("int")) else {
+        return false;
+    };
+    let bits = bits.parse().unwrap_or(usize::BITS).min(126);
+    let range = if sign == "u" { 0..1 << bits } else { -(1 << (bits - 1))..1 << (bits - 1) };
+    number.as_i128().is_none_or(|number| !range.contains(&number))
 }
 
 /// Returns the name of a variant that is an object with one entry.

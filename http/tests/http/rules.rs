@@ -183,6 +183,77 @@ async fn rule_holds_under_each_name() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn rules_are_those_of_the_variant_that_serde_takes() {
+    macro_rules! change {
+        ($name:ident $(, $($tagging:tt)*)?) => {
+            #[derive(Deserialize, JsonSchema)]
+            $(#[serde($($tagging)*)])?
+            enum $name {
+                #[serde(alias = "Put")]
+                Deposit {
+                    #[schemars(range(min = 1))]
+                    n: i64,
+                    kind: Option<Kind>,
+                },
+                #[serde(alias = "Fix")]
+                Adjust {
+                    #[schemars(range(max = 0))]
+                    n: i64,
+                },
+            }
+        };
+    }
+    change!(External);
+    change!(Internal, tag = "t");
+    change!(Adjacent, tag = "t", content = "c");
+
+    #[derive(PartialEq, Eq, PartialOrd, Ord, Deserialize, JsonSchema)]
+    enum Kind {
+        #[serde(alias = "old")]
+        New,
+    }
+
+    #[derive(Deserialize, JsonSchema)]
+    struct Count(#[schemars(range(min = 1))] i32);
+
+    #[derive(Deserialize, JsonSchema)]
+    #[serde(untagged)]
+    enum First {
+        Pay { n: Count },
+        Other { note: Option<String> },
+    }
+
+    #[derive(Deserialize, JsonSchema)]
+    struct Request {
+        external: Option<External>,
+        internal: Option<Internal>,
+        adjacent: Option<Adjacent>,
+        first: Option<First>,
+        map: Option<BTreeMap<Kind, Count>>,
+        #[serde(flatten)]
+        flat: Option<Internal>,
+    }
+
+    let router = bridge(&node().await).call("change", async |_, _: Request| Ok(())).router();
+    for (template, valid, invalid) in [
+        (r#"{"external": {"Put": {"n": *, "kind": "old"}}}"#, 5, -5),
+        (r#"{"external": {"Fix": {"n": *}}}"#, -5, 5),
+        (r#"{"internal": {"t": "Put", "n": *, "kind": "old"}}"#, 5, -5),
+        (r#"{"internal": {"t": "Fix", "n": *}}"#, -5, 5),
+        (r#"{"adjacent": {"t": "Put", "c": {"n": *}}}"#, 5, -5),
+        (r#"{"adjacent": {"t": "Fix", "c": {"n": *}}}"#, -5, 5),
+        (r#"{"first": {"n": *, "note": "x"}}"#, -5_000_000_000_i64, -5),
+        (r#"{"map": {"old": *}}"#, 1, 0),
+        (r#"{"t": "Deposit", "n": *}"#, 5, -5),
+    ] {
+        for (number, status) in [(valid, 200), (invalid, 400)] {
+            let body = template.replace('*', &number.to_string());
+            assert_eq!(post(&router, "change", body.clone()).await.status, status, "{body}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn formats_and_keys_are_checked() {
     #[derive(PartialEq, Eq, PartialOrd, Ord, Deserialize, JsonSchema)]
     struct Code(#[schemars(pattern("^[a-z]+$"))] String);

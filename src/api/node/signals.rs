@@ -8,9 +8,9 @@ use std::pin::{Pin, pin};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use tokio::time::timeout;
+use tokio::time::sleep;
 
-use self::listening::{Waiter, listen};
+use self::listening::{Waiter, further_signal, listen};
 use crate::api::node::handle::Node;
 use crate::api::outline::outline;
 use crate::error::StopError;
@@ -146,18 +146,12 @@ impl Node {
     fn stop_in_order(&self, has_signal: bool) -> Stopping {
         let node = self.clone();
         let interruption = async move {
-            let next = || listen(Waiter::Node).map_err(StopError::Signal);
             if !has_signal {
-                next()?.await;
+                listen(Waiter::Node).map_err(StopError::Signal)?.await;
             }
             tracing::debug!(target: target::NODE, "signal received");
-            let _ = timeout(ECHO_TIME, async {
-                while let Ok(echo) = next() {
-                    echo.await
-                }
-            })
-            .await;
-            next()?.await;
+            sleep(ECHO_TIME).await;
+            further_signal().await.map_err(StopError::Signal)?;
             Err(StopError::Interrupted)
         };
         Box::pin(async move {

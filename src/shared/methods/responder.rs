@@ -196,6 +196,14 @@ impl Responder {
         self.is_over.load(Ordering::Relaxed)
     }
 
+    /// Tells the sender of a cast from another node that its handler does not run.
+    pub(crate) fn report_if_cast(&self, method: &str) {
+        if let ResponseTarget::Cast { from: Some(session), .. } = &self.to {
+            // The served methods limit these reports.
+            let _ = session.messages().report_discarded_cast(method);
+        }
+    }
+
     /// Ends the call because its request has another type than the method takes.
     pub(crate) fn reject_type(&self, expected: TypeInfo) {
         self.count(Verdict::Failure);

@@ -36,14 +36,21 @@ impl NodeBuilder {
         let is_local = !seeds.is_empty() && seeds.iter().all(is_on_loopback);
         let listed = addresses(&self.network, seeds).await;
         let bound = self.bind.map(|address| address.ip()).filter(|ip| !ip.is_unspecified());
-        let is_usable = |ip: &IpAddr| (is_local || !ip.is_loopback()) && !is_link_local(*ip);
+        let is_bound = |ip: IpAddr| match self.bind.map(|address| address.ip()) {
+            Some(bound) if bound.is_unspecified() => bound.is_ipv6() || ip.is_ipv4(),
+            bound => bound.is_none_or(|bound| bound == ip),
+        };
+        let is_usable = |ip: &IpAddr| (is_local || !ip.is_loopback()) && !is_link_local(*ip) && is_bound(*ip);
+        let rank = |ip: &IpAddr| (matches!(ip, IpAddr::V4(ip) if ip.is_link_local()), ip.is_ipv6());
         let toward = |ip: &IpAddr| self.network.local_ip_toward(*ip).filter(is_usable);
         // The other nodes dial the address that DNS lists.
         let ip = (bound.filter(is_usable))
             .or_else(|| listed.iter().filter_map(toward).min_by_key(|own| (!listed.contains(own), own.is_ipv6())))
             .or_else(|| ELSEWHERE.iter().find_map(toward))
-            .or_else(|| self.network.interface_addresses().into_iter().filter(is_usable).min_by_key(IpAddr::is_ipv6))
-            .ok_or_else(|| refuse("`local@host`, because this machine has no address in a network"))?;
+            .or_else(|| self.network.interface_addresses().into_iter().filter(is_usable).min_by_key(rank))
+            .ok_or_else(|| {
+                refuse("`local@host`, because the node would listen on no address that other machines reach")
+            })?;
         let text = format!("{}@{}", name.local(), SocketAddr::new(ip, name.port()));
         tracing::info!(target: target::NODE, name = text, seeds = ?listed, "name has the address toward the cluster");
         self.name = NodeName::parse(&text).map_err(|source| invalid_name((text, source)));

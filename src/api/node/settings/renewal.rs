@@ -179,7 +179,7 @@ fn apply_lists(tls: &Tls) -> Result<(), IdentityError> {
             return Ok(());
         }
     };
-    list_files(tls).iter().filter(|path| !is_pipe(path)).map(apply).fold(Ok(()), Result::and)
+    list_files(tls).iter().map(apply).fold(Ok(()), Result::and)
 }
 
 /// Applies new texts, with the revocations that they have lost. Returns whether the node has them now.

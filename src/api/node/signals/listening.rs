@@ -5,6 +5,7 @@ use std::pin::pin;
 use std::sync::Mutex;
 use std::task::{Context, Poll, Waker};
 
+use tokio::runtime::Handle;
 use tokio::task::unconstrained;
 
 use crate::util::sync::lock;
@@ -28,14 +29,26 @@ pub(super) fn listen(waiter: Waiter) -> io::Result<impl Future<Output = ()> + Se
         none => none.insert([Signals::new()?, Signals::new()?]),
     };
     signals.has_arrived = all[waiter as usize].has_arrived();
+    let runtime = Handle::current();
     Ok(async move {
         signals.next().await;
-        // A node that has taken a signal leaves none for the program.
-        for signals in lock(&UNRECEIVED).iter_mut().flatten().take(waiter as usize + 1) {
-            signals.has_arrived();
-            signals.has_arrived = false;
+        let _context = runtime.enter();
+        let mut unreceived = lock(&UNRECEIVED);
+        let [of_program, of_node] = unreceived.as_mut().expect("the handlers are installed");
+        // Tokio wakes one receiver after the other, so these may not show the signal yet. A new one never shows it.
+        let forget = |signals: &mut Signals| *signals = Signals::new().expect("the handlers are installed");
+        forget(of_program);
+        match waiter {
+            Waiter::Program => of_node.has_arrived = true,
+            Waiter::Node => forget(of_node),
         }
     })
+}
+
+/// Waits for a signal that arrives from now on.
+pub(super) async fn further_signal() -> io::Result<()> {
+    Signals::new()?.next().await;
+    Ok(())
 }
 
 type Receiver = Box<dyn FnMut(&mut Context<'_>) -> Poll<Option<()>> + Send + Sync>;

@@ -437,6 +437,7 @@ fn reject_request(
             sent.tag, sent.version, own.schema.tag, own.schema.version
         )
     });
+    reply.report_if_cast(&call_schema.method);
     match Refusal::of(error, sent, own) {
         Refusal::OtherType => {
             reply.reject_type(own);
