@@ -669,9 +669,10 @@ async fn identify_from(
         // names, but such peers send their name.
         let mut met = shared.known_names();
         met.retain(|name| (channel.check_name)(name).is_ok());
-        if channel.mode == Mode::Cookie
-            && let Some(met) = met.pop()
-        {
+        // Another process may have the name of this node, which only its HELLO shows.
+        let own = shared.id().name().clone();
+        let is_cookie = channel.mode == Mode::Cookie;
+        if is_cookie && let Some(met) = met.pop_if(|met| *met != own) {
             connection.close(CloseCode::NORMAL, b"");
             return Ok((met, Vec::new()));
         }
@@ -685,6 +686,7 @@ async fn identify_from(
             let likely = met.into_iter().max_by_key(|name| shared.address_score(name, address));
             return match likely.filter(|_| code == Some(CloseCode::STALE_SESSION)) {
                 Some(met) => Ok((met, Vec::new())),
+                None if is_cookie && error == ConnectError::ToSelf => Ok((own, Vec::new())),
                 None => Err(error),
             };
         };
