@@ -19,8 +19,12 @@ pub(crate) async fn run(access: &Access, output: &Output) -> Result<(), Failure>
         let obstacle = node.call(&name, READINESS, ()).timeout(access.timeout).await;
         Ok::<_, String>((obstacle.unwrap_or_else(|error| Some(Unanswered::from(error).to_string())), name))
     };
-    let answer = futures_util::future::select_ok(contacts.iter().map(|contact| Box::pin(ask(contact)))).await;
-    let answer = answer.map(|(answer, _)| answer);
+    let mut answer = ask(&contacts[0]).await;
+    for contact in &contacts[1..] {
+        if answer.is_err() {
+            answer = ask(contact).await.or(answer);
+        }
+    }
     node.shutdown().await;
     // Docker reserves other numbers than 1 in a health check.
     match answer.map_err(|reason| Failure::Failed(FAILED, reason))? {

@@ -126,9 +126,11 @@ mod tests {
     #[test]
     fn dropped_subscriptions_are_removed() {
         let view = PublicationView::new(2);
-        let has_subscribers = |topic: &str| lock(&view.state).topics.get(topic).map(|topic| !topic.is_empty());
+        let has_subscribers = |topic: &str| lock(&view.state).topics.get(topic).map(|topic| !topic.are_all_dropped());
         drop(view.subscribe("gone").unwrap());
         let subscriber = view.subscribe("t").unwrap();
+        (0..1000).for_each(|topic| drop(view.subscribe(&topic.to_string())));
+        assert!(lock(&view.state).topics.len() < 10);
         assert_eq!((has_subscribers("gone"), has_subscribers("t")), (None, Some(true)));
         drop(subscriber);
         deliver(&view, "t", b"1");

@@ -38,6 +38,7 @@ fn owned_by(mailbox_id: MailboxId) -> NameOwner {
 #[tokio::test(start_paused = true)]
 async fn lookup_ignores_closed_local_mailbox() {
     let node = node("a").await;
+    node.ready().await.unwrap();
     let registry = node.registry();
     assert_eq!(registry.lookup(DESK), Err(RegistryError::NotFound));
     let desk = node.mailbox::<u64>();
