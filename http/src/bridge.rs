@@ -230,12 +230,12 @@ impl<U: Clone + PartialEq + Send + 'static> Bridge<U> {
     /// A streaming call fails after 5 s without a response, unless you turn that limit off:
     ///
     /// ```
-    /// use distribute::rpc::StreamSender;
+    /// use distribute::rpc::{StreamResult, StreamSender};
     /// use distribute_http::{Bridge, Empty, Segment};
     ///
     /// #[distribute::service]
     /// trait Bank {
-    ///     async fn follow(&self, account: String, balances: StreamSender<u32>);
+    ///     async fn follow(&self, account: String, balances: StreamSender<u32>) -> StreamResult;
     /// }
     ///
     /// fn add_route(bridge: Bridge<Segment>, bank: BankClient) -> Bridge<Segment> {
