@@ -49,6 +49,8 @@
 //! | message | level | fields | notes |
 //! |---|---|---|---|
 //! | `node started` | info | `node`, `cluster`, `address` | |
+//! | `name has the address toward the cluster` | info | `name`, `seeds` | The name in the settings has no host. |
+//! | `memory budget follows the limit of the container` | info | `limit`, `budget` | Both are in bytes. |
 //! | `socket receive buffer is limited` | info | `size`, `requested`, `hint` | The system grants less than 2 MiB. |
 //! | `unknown setting is ignored` | warn | `name` | A variable begins with `DISTRIBUTE_`, but is no setting. |
 //! | `configuration of the program replaces the operator's preset` | warn | `hint` | |

@@ -157,7 +157,7 @@ impl<T> QueueState<T> {
 /// Subscribers to the same items. Dropped subscriptions are removed with the next change.
 #[derive(Debug)]
 pub(crate) struct Subscribers<T> {
-    /// Has those of dropped subscriptions until the next change, or until it must grow.
+    /// A dropped subscription stays in it until the next change, or until the list must grow.
     queues: Vec<Weak<Queue<T>>>,
     /// Number of queues that were added and not removed.
     open: usize,

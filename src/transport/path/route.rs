@@ -56,7 +56,7 @@ pub(crate) fn has_address(ip: IpAddr) -> bool {
     !connected.is_err_and(|error| matches!(error.kind(), AddrNotAvailable | InvalidInput | NetworkUnreachable))
 }
 
-/// Like [`has_address`], and also right with `ip_nonlocal_bind`, which lets a socket of IPv6 send from any address.
+/// Like `has_address`, and also right with `ip_nonlocal_bind`, which lets a socket of IPv6 send from any address.
 pub fn receives_at(ip: IpAddr) -> bool {
     has_address(ip) && (ip.to_canonical().is_ipv4() || Route::to((ip, 9).into()).is_local)
 }

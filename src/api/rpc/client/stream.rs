@@ -202,7 +202,7 @@ impl<Q: Send + 'static, R: Send + 'static> StreamingCall<Q, R> {
 ///
 /// # Streams that break off
 /// The last value of the stream tells why it is incomplete:
-/// - [`CallError::StreamInterrupted`] if the handler has called [`abort`](crate::rpc::StreamSender::abort), or has
+/// - [`CallError::StreamInterrupted`] if the handler has returned an error, or has
 ///   returned without the `shutdown` of its [writer](crate::rpc::ByteWriter).
 /// - The same error if the caller has dropped its [`RequestSender`](crate::rpc::RequestSender) without `finish`, or its
 ///   writer without `shutdown`. The handler is dropped then.
