@@ -102,11 +102,14 @@ pub struct Config {
     ///
     /// To send larger values, raise it on both nodes. The maximum is 1 GiB, or 511 MiB on a 32-bit system.
     pub max_message_size: usize,
-    /// Limit for the memory that peers can make this node use, in bytes. Set it in a container with little memory.
+    /// Limit for the memory that peers can make this node use, in bytes.
     ///
     /// The limit is the sum of 13 separate limits, the *budgets*. The default is `None`, which leaves the size of each
     /// budget to the settings in [`flow_control`](Self::flow_control). With their defaults, the budgets add up to
     /// 3.3 GiB. Nothing is allocated in advance.
+    ///
+    /// Without a sum, a process with a memory limit on Linux takes half of that limit, or else the smallest valid sum. That applies
+    /// only if the result is lower than the default.
     ///
     /// The sum must be at least 52 MiB, and at least 41 MiB more than six times
     /// [`max_message_size`](Self::max_message_size). With the default size of messages, the minimum is 137 MiB.

@@ -345,7 +345,7 @@ impl Inspection for Inspector {
         let after = request.after.as_deref().and_then(group_position);
         let first = after.as_ref().map_or("", |(name, _)| name).max(&request.prefix).to_owned();
         let mut groups = Selection::new(&request, after);
-        // Each group has an item, except that those of the first one may be on the previous page.
+        // Each group has an item, but the items of the first group may be on the previous page.
         for name in shared.groups.names_from(&request.scope, &first, request.limit() + 2) {
             let group = shared.groups.view(&request.scope, &name).filter(|_| name.starts_with(&request.prefix));
             for (node, members) in group.iter().flat_map(|group| &group.nodes) {

@@ -34,7 +34,7 @@ pub(crate) struct DeliveryPass<'a> {
     readers: Vec<Waker>,
     /// Addressed mailboxes that do not exist.
     closes: Vec<u64>,
-    /// Those of them whose messages were neither calls nor broadcasts.
+    /// The missing mailboxes whose messages were neither calls nor broadcasts.
     discarding: Vec<u64>,
     /// Received broadcast frames, each with its mailboxes that do not exist.
     delivered: Vec<(u64, Vec<u64>)>,

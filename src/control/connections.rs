@@ -177,7 +177,7 @@ impl NodeTask {
             && self.node.membership().members().nth(1).is_some()
         {
             let own = self.shared.id();
-            // The peer has found the successor alive. Nobody can dial it to check that again.
+            // The peer has found the successor alive. This node cannot dial an outbound-only one to check that.
             let is_certain = self.shared.flags.not_dialable;
             self.check_superseded(NodeId::new(own.name().clone(), live), is_certain);
         }

@@ -41,9 +41,9 @@ pub enum SendError {
     /// That node has discarded earlier messages or casts to the same name, group or method, or may have. This message was
     /// not sent, and the next send works again. The error counts as permanent, so that no retry hides it.
     ///
-    /// A node discards the unread messages of a mailbox that closes, and those that arrive afterwards. Messages that are unread
-    /// when it stops count too. It discards a cast if it does not serve the method, cannot read it, is overloaded, or is draining. The error
-    /// occurs once for all senders of a node together. Nodes of version 0.1 do not report what they discard.
+    /// When a mailbox closes, its node discards the unread messages and all later ones. Messages that are unread when the node stops
+    /// count too. A node discards a cast if it does not serve the method, cannot read the request, is overloaded, or is draining.
+    /// The error occurs once for all senders of a node together. Nodes of version 0.1 report no discarded messages.
     #[error("{0} has discarded earlier messages to this destination")]
     Discarded(NodeId),
     /// This node is not [ready](crate::Node::ready), so it does not know the members of the group.

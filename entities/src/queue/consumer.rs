@@ -188,9 +188,12 @@ impl<T: Message> Consumer<T> {
     /// Dead letters stay, and other consumers keep their messages. A consumer that does not exist yet has nothing to
     /// cancel, so [`create`](Self::create) it first.
     ///
-    /// A running handler is dropped when its worker is notified, and later messages of the key wait for that. Whatever that
-    /// handler still [sends](super::Queues::send) to the same queue and key is discarded too, so a job that sends its own next
-    /// run ends. A task that it has spawned is not dropped, and its messages run. So do those that are still in an outbox. For a reminder of an entity, use its timer.
+    /// A running handler is dropped when its worker is notified, and later messages of the key wait for that. The queue also discards
+    /// the messages that this handler still [sends](super::Queues::send) to the same queue and key. So a job that sends its own next
+    /// run ends.
+    ///
+    /// A task that the handler has spawned continues, and its messages run. Messages that are still in an outbox run too. For a
+    /// reminder of an entity, use its timer.
     ///
     /// The queue still remembers the [id](super::Sending::id) of a discarded message, so use a new id if you send it again.
     ///

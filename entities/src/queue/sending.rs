@@ -94,8 +94,8 @@ impl Sending {
     /// different encodings, so use `BTreeMap` and `BTreeSet` in such a message. [`if_new`](Self::if_new) returns false in all
     /// three cases. A send to an outbox cannot know of them, and the queue ignores its message.
     ///
-    /// Each of the 16 [sections](crate::queue#sections) of a queue remembers its last 65,536 ids, and those of all messages that
-    /// still wait. A message that is repeated later than that is stored again, with the same `Job::id`.
+    /// Each of the 16 [sections](crate::queue#sections) of a queue remembers its last 65,536 ids, and the id of each message that
+    /// still waits. A message that is repeated later than that is stored again, with the same `Job::id`.
     pub fn id(mut self, id: impl fmt::Display) -> Self {
         if let Ok((section, item)) = &mut self.message {
             item.id = MessageId::chosen(section.queue(), &item.key, &id);

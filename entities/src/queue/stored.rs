@@ -200,7 +200,7 @@ pub(super) struct IdState {
 /// Facts about the ids that senders have chosen. A host of 0.1.6 drops them.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct IdNotes {
-    /// Those of the ids in [`IdState::newest`].
+    /// The fingerprints of the ids in [`IdState::newest`].
     pub(super) newest: Vec<Fingerprint>,
     /// Has a bit for the number of each id whose message was cancelled. The key is that number divided by 64.
     pub(super) cancelled: BTreeMap<u64, u64>,

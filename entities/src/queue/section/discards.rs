@@ -41,7 +41,7 @@ impl Section {
         self.index.delayed(consumer, key)
     }
 
-    /// Exempts a consumer from those of the messages that have the key. Returns their number.
+    /// Exempts a consumer from the given messages that have the key. Returns their number.
     pub(in crate::queue) fn discard_delayed(
         &self,
         draft: &mut Draft,

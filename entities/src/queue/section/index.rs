@@ -135,7 +135,7 @@ impl Index {
         key.map(|key| self.hasher.hash_one(key)).map_or(0..=KeyHash::MAX, |hash| hash..=hash)
     }
 
-    /// Returns the messages that a consumer has got. Those of one key are in their order.
+    /// Returns the messages in the backlog of a consumer. The messages of one key are in order.
     pub(super) fn backlog(
         &self,
         consumer: ConsumerId,

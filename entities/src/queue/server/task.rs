@@ -55,7 +55,7 @@ pub(super) struct Task {
     pub(super) shared: Arc<Shared>,
     pub(super) owned: OwnedKey,
     inputs: mpsc::Receiver<Input>,
-    /// The input that has woken the task, and those that have waited for the index.
+    /// The input that has woken the task, and the inputs that have waited for the index.
     first_inputs: VecDeque<Input>,
     /// The inputs for [`Applied::BeforeNextDraft`].
     discards: Vec<Input>,

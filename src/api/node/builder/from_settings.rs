@@ -60,7 +60,7 @@ impl Node {
     /// | `DISTRIBUTE_SHARED_SECRETS` | `true` accepts files with secrets that other users can read, as Kubernetes mounts them. |
     ///
     /// A variable that nearly has one of these names is an error. Another one that begins with `DISTRIBUTE_` causes a warning, except
-    /// for those of the tool.
+    /// for the variables of the tool.
     ///
     /// # A name without a host
     /// With a name such as `shop` or `shop:4371`, the node takes the address from which its machine reaches the seeds, and listens on

@@ -119,7 +119,7 @@ impl Settings {
         let mut lists = Vec::from_iter(self.get(Setting::CrlBase64).map(decode).transpose()?);
         if let Some(value) = self.get(Setting::Crl) {
             let is_missing = matches!(value.path()?.try_exists(), Ok(false));
-            // This is the line of a node file that has become a variable. Nobody would copy a list to that place.
+            // In an env file, the path is no longer relative to the node file, so a copied list would have no effect.
             if is_missing && value.is_relative_variable() {
                 return Err(value.invalid(format_args!(
                     "the working directory has no such file, so the node would miss all revocations; give this variable an \
