@@ -38,7 +38,7 @@ pub fn enter(mtu: u16) -> std::io::Result<()> {
     let setup = format!(
         "{ADD_FAR} &&
         ip link add name eth0 mtu {mtu} type veth peer name eth0 mtu {mtu} netns far &&
-        ip address add {NEAR}/24 dev eth0 && ip link set eth0 up &&
+        ip address add {NEAR}/24 dev eth0 && ip link set eth0 up && ip link set lo up &&
         ip -n far address add {FAR}/24 dev eth0 && ip -n far link set eth0 up && ip -n far link set lo up &&
         exec \"$@\""
     );
