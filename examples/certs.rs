@@ -10,9 +10,6 @@
 //! Keep `ca.key` away from the hosts of nodes, because its owner can sign a certificate for any node. To add nodes, run
 //! the program again with their names and the same `--cluster` and `--subject`: it uses the existing authority. It
 //! never overwrites a file.
-//!
-//! Options: `--cluster NAME` (default `default`), `--days N` (validity in days, default 365), `--subject TEXT`
-//! (organization in the certificates, default `DEVELOPMENT ONLY`).
 
 use std::error::Error;
 use std::fs::OpenOptions;
@@ -21,8 +18,10 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
+use clap::Parser;
 use distribute::trust::CertificateNames;
 use distribute::{Cookie, Identity, Node, NodeName};
+use pem_rfc7468::LineEnding;
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
     KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, SanType,
@@ -32,18 +31,29 @@ use rustls::pki_types::pem::PemObject;
 
 type Result<T> = std::result::Result<T, Box<dyn Error>>;
 
-/// Command-line options.
+/// Creates a certificate authority, and a certificate and key for each node
+#[derive(Parser)]
 struct Options {
+    /// Directory of the files
+    #[arg(long, value_name = "DIR")]
     out: PathBuf,
+    /// Name of a node. May be repeated
+    #[arg(long = "node", value_name = "NAME")]
     nodes: Vec<String>,
+    /// Name of the cluster
+    #[arg(long, value_name = "NAME", default_value = "default")]
     cluster: String,
+    /// Validity in days
+    #[arg(long, value_name = "N", default_value_t = 365)]
     days: u64,
+    /// Organization in the certificates
+    #[arg(long, value_name = "TEXT", default_value = "DEVELOPMENT ONLY")]
     subject: String,
 }
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<()> {
-    let options = Options::parse(std::env::args().skip(1))?;
+    let options = Options::parse();
     std::fs::create_dir_all(&options.out)?;
     let (authority, key) = authority(&options)?;
     let issuer = Issuer::from_params(&authority, &key);
@@ -60,37 +70,6 @@ async fn main() -> Result<()> {
         verify(&options, text).await?;
     }
     Ok(())
-}
-
-impl Options {
-    fn parse(mut arguments: impl Iterator<Item = String>) -> Result<Self> {
-        let mut options = Self {
-            out: PathBuf::new(),
-            nodes: Vec::new(),
-            cluster: "default".to_owned(),
-            days: 365,
-            subject: "DEVELOPMENT ONLY".to_owned(),
-        };
-        while let Some(option) = arguments.next() {
-            let mut value = || arguments.next().ok_or_else(|| format!("{option} needs a value"));
-            match &*option {
-                "--out" => options.out = value()?.into(),
-                "--node" => options.nodes.push(value()?),
-                "--cluster" => options.cluster = value()?,
-                "--days" => options.days = value()?.parse()?,
-                "--subject" => options.subject = value()?,
-                _ => {
-                    return Err(
-                        format!("unknown option {option}; usage: --out DIR --node NAME [--node NAME ...]").into()
-                    );
-                }
-            }
-        }
-        if options.out.as_os_str().is_empty() {
-            return Err("--out DIR is required".into());
-        }
-        Ok(options)
-    }
 }
 
 /// Loads the existing certificate authority, or creates one.
@@ -172,11 +151,8 @@ fn valid_for(params: &mut CertificateParams, days: u64) {
     params.not_after = now + Duration::from_secs(days.saturating_mul(DAY)).min(longest);
 }
 
-/// Encodes DER as PEM (RFC 7468).
 fn pem(label: &str, der: &[u8]) -> String {
-    let body = data_encoding::BASE64.encode(der);
-    let lines: String = body.as_bytes().chunks(64).map(|line| format!("{}\n", String::from_utf8_lossy(line))).collect();
-    format!("-----BEGIN {label}-----\n{lines}-----END {label}-----\n")
+    pem_rfc7468::encode_string(label, LineEnding::LF, der).expect("the label is valid")
 }
 
 /// Writes a new file. Fails if it exists.

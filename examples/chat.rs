@@ -38,12 +38,19 @@ const NICKS: NameFamily<Line> = NameFamily::new("nick");
 
 const ROOM: Group<Line> = Group::new("room");
 
-#[tokio::main(flavor = "current_thread")]
-async fn main() -> ExitCode {
-    common::main("--nick NICK          your nickname", |line| line.value_from_str("--nick"), chat, demo).await
+#[derive(clap::Args)]
+struct Options {
+    /// Your nickname
+    #[arg(long)]
+    nick: String,
 }
 
-async fn chat(builder: NodeBuilder, nick: String) -> Result<()> {
+#[tokio::main(flavor = "current_thread")]
+async fn main() -> ExitCode {
+    common::main(chat, demo).await
+}
+
+async fn chat(builder: NodeBuilder, Options { nick }: Options) -> Result<()> {
     let node = builder.start().await?;
     say!("node {}", node.name());
     for (seed, error) in node.join_report().await.failed() {

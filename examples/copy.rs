@@ -92,21 +92,18 @@ async fn send(files: FilesClient, path: &Path) -> Result<u64> {
     Ok(size)
 }
 
-async fn node(builder: NodeBuilder, role: (Option<PathBuf>, Option<PathBuf>)) -> Result<()> {
-    if role.0.is_some() == role.1.is_some() {
-        return Err("either --into or --send is required; see --help".into());
-    }
+async fn node(builder: NodeBuilder, options: Options) -> Result<()> {
     let node = builder.start().await?;
     say!("node {}", node.name());
     let work = async {
         tokio::time::timeout(TIMEOUT, node.ready()).await.map_err(|_| "cannot join the cluster")??;
-        if let (Some(directory), _) = &role {
+        if let Some(directory) = &options.into {
             std::fs::create_dir_all(directory).map_err(|error| format!("{}: {error}", directory.display()))?;
             node.serve(FilesServer::new(Directory(directory.clone()))).named(STORE).await?;
             say!("storing files in {} until the input ends", directory.display());
             let mut input = common::input();
             while input.recv().await.is_some() {}
-        } else if let (_, Some(file)) = &role {
+        } else if let Some(file) = &options.send {
             tokio::time::timeout(TIMEOUT, node.registry().wait_for(STORE))
                 .await
                 .map_err(|_| "no node runs with --into")??;
@@ -147,13 +144,18 @@ async fn demo() -> Result<()> {
     Ok(())
 }
 
+#[derive(clap::Args)]
+#[group(required = true, multiple = false)]
+struct Options {
+    /// Stores the files of other nodes there
+    #[arg(long, value_name = "DIRECTORY")]
+    into: Option<PathBuf>,
+    /// Copies the file to the node that runs with --into
+    #[arg(long, value_name = "FILE")]
+    send: Option<PathBuf>,
+}
+
 #[tokio::main]
 async fn main() -> ExitCode {
-    let help = "--into DIRECTORY     stores the files of other nodes there\n  \
-                --send FILE          copies the file to the node that runs with --into";
-    let path = |text: &std::ffi::OsStr| Ok::<_, String>(PathBuf::from(text));
-    let parse = |arguments: &mut pico_args::Arguments| {
-        Ok((arguments.opt_value_from_os_str("--into", path)?, arguments.opt_value_from_os_str("--send", path)?))
-    };
-    common::main(help, parse, node, demo).await
+    common::main(node, demo).await
 }

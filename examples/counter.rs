@@ -99,5 +99,5 @@ async fn run(builder: NodeBuilder, (): ()) -> Result<()> {
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> ExitCode {
-    common::main("", |_| Ok(()), run, demo::run).await
+    common::main(run, demo::run).await
 }

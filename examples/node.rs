@@ -19,6 +19,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
+use clap::Parser;
 use distribute::election::{Election, Leader, LeaderChange, Voters};
 use distribute::groups::{GroupChange, GroupEvent, GroupMember};
 use distribute::membership::{Health, HealthIssue, MemberChange, MemberEvent};
@@ -26,7 +27,6 @@ use distribute::node::{SessionChange, SessionEvent};
 use distribute::registry::{NameChange, NameEvent, NameFilter, Registration};
 use distribute::stats::Route;
 use distribute::{Event, Group, Mailbox, MailboxId, Method, Name, Node, NodeId, NodeName};
-use pico_args::Arguments;
 use tokio::task::AbortHandle;
 use tracing_subscriber::prelude::*;
 
@@ -59,25 +59,29 @@ const COMMANDS: &str = "\
 /// Method that every node serves. It returns the text in upper case.
 const SHOUT: Method<String, String> = Method::new("node.shout");
 
-#[tokio::main(flavor = "current_thread")]
-async fn main() -> ExitCode {
-    common::exit_code(run(Arguments::from_env()).await)
+/// Runs a node that takes commands from its input
+#[derive(Parser)]
+#[command(after_help = format!("Commands:\n  {COMMANDS}"))]
+struct Options {
+    /// One line for each response
+    #[arg(long = "script")]
+    is_script: bool,
+    /// Where this node keeps its votes in elections
+    #[arg(long, value_name = "DIRECTORY")]
+    votes: Option<PathBuf>,
+    #[command(flatten)]
+    options: NodeOptions,
 }
 
-async fn run(mut arguments: Arguments) -> Result<()> {
+#[tokio::main(flavor = "current_thread")]
+async fn main() -> ExitCode {
+    common::exit_code(run(Options::parse()).await)
+}
+
+async fn run(Options { is_script, votes, options }: Options) -> Result<()> {
     let filter = common::log_filter("error")?;
     let log = tracing_subscriber::fmt::layer().with_writer(std::io::stderr);
     tracing_subscriber::registry().with(log.with_filter(filter)).init();
-    if arguments.contains("--help") {
-        say!("usage: node OPTIONS\n{}\n  --script             one line for each response", NodeOptions::HELP);
-        say!("  --votes DIRECTORY    where this node keeps its votes in elections\n");
-        say!("commands:\n{COMMANDS}");
-        return Ok(());
-    }
-    let is_script = arguments.contains("--script");
-    let votes: Option<PathBuf> = arguments.opt_value_from_os_str("--votes", |path| Ok::<_, String>(path.into()))?;
-    let options = NodeOptions::take(&mut arguments)?.ok_or("--name or --node-file is required; see --help")?;
-    common::finish(arguments)?;
 
     let mut builder = options.builder()?;
     if let Some(votes) = votes {

@@ -27,7 +27,6 @@ use distribute::election::{Election, Fence, FencingToken, Lease, Voters};
 use distribute::error::StaleToken;
 use distribute::node::NodeBuilder;
 use distribute::{Mailbox, Message, Name, Node, NodeName, ReplyTo};
-use pico_args::Arguments;
 use serde::{Deserialize, Serialize};
 
 use crate::common::{LocalCluster, Process, Result, explain, say};
@@ -143,22 +142,28 @@ impl Voter {
     }
 }
 
+#[derive(clap::Args)]
+struct Options {
+    /// Runs the ledger instead of a voter
+    #[arg(long, conflicts_with_all = ["voters", "votes"])]
+    ledger: bool,
+    /// Names of the voters, the same on all of them
+    #[arg(long, value_name = "A,B,C", required_unless_present = "ledger")]
+    voters: Option<String>,
+    /// Directory for the votes of this voter
+    #[arg(long, value_name = "DIRECTORY", required_unless_present = "ledger")]
+    votes: Option<PathBuf>,
+}
+
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> ExitCode {
-    let help = "--ledger             runs the ledger instead of a voter
-  --voters A,B,C       names of the voters, the same on all of them
-  --votes DIRECTORY    directory for the votes of this voter";
-    let parse = |line: &mut Arguments| match line.contains("--ledger") {
-        true => Ok(None),
-        false => Ok(Some((line.value_from_str("--voters")?, line.value_from_str("--votes")?))),
-    };
-    common::main(help, parse, run, demo).await
+    common::main(run, demo).await
 }
 
 /// Runs a voter with its list of voters and its directory, or else the ledger.
-async fn run(builder: NodeBuilder, voter: Option<(String, PathBuf)>) -> Result<()> {
+async fn run(builder: NodeBuilder, options: Options) -> Result<()> {
     let mut input = common::input();
-    let Some((voters, votes)) = voter else {
+    let Some((voters, votes)) = options.voters.zip(options.votes) else {
         let node = builder.start().await?;
         node.ready().await?;
         node.serve(LedgerServer::new(PrintedLedger(Mutex::default()))).named(LEDGER).await?;

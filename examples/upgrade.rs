@@ -107,15 +107,22 @@ mod release_3 {
     }
 }
 
+#[derive(clap::Args)]
+struct Options {
+    /// 1, 2 or 3
+    #[arg(long, value_name = "NUMBER")]
+    release: u32,
+}
+
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> ExitCode {
-    let run = async |builder, release: u32| match release {
+    let run = async |builder, options: Options| match options.release {
         1 => desk::<release_1::Order>(builder).await,
         2 => desk::<release_2::Order>(builder).await,
         3 => desk::<release_3::Order>(builder).await,
         _ => Err("--release must be 1, 2 or 3".into()),
     };
-    common::main("--release NUMBER     1, 2 or 3", |line| line.value_from_str("--release"), run, demo).await
+    common::main(run, demo).await
 }
 
 /// Runs a node of one release, which sends and receives orders.

@@ -17,7 +17,6 @@ use std::time::Duration;
 
 use distribute::node::NodeBuilder;
 use distribute::{Group, Node, Restart};
-use pico_args::Arguments;
 use tokio::task::JoinSet;
 
 use crate::common::{Result, explain, say};
@@ -74,7 +73,7 @@ async fn run_jobs(node: &Node, jobs: u32) -> Result<()> {
     pending.join_all().await.into_iter().collect()
 }
 
-async fn run(builder: NodeBuilder, (workers, jobs): (Option<usize>, Option<u32>)) -> Result<()> {
+async fn run(builder: NodeBuilder, Options { workers, jobs }: Options) -> Result<()> {
     let node = builder.start().await?;
     node.ready().await?;
     if let Some(size @ 1..) = workers {
@@ -97,9 +96,17 @@ async fn run(builder: NodeBuilder, (workers, jobs): (Option<usize>, Option<u32>)
     Ok(())
 }
 
+#[derive(clap::Args)]
+struct Options {
+    /// Number of workers on this node
+    #[arg(long, value_name = "COUNT")]
+    workers: Option<usize>,
+    /// Number of jobs to submit
+    #[arg(long, value_name = "COUNT")]
+    jobs: Option<u32>,
+}
+
 #[tokio::main]
 async fn main() -> ExitCode {
-    let help = "--workers COUNT      number of workers on this node\n  --jobs COUNT         number of jobs to submit";
-    let parse = |line: &mut Arguments| Ok((line.opt_value_from_str("--workers")?, line.opt_value_from_str("--jobs")?));
-    common::main(help, parse, run, demo::run).await
+    common::main(run, demo::run).await
 }

@@ -12,6 +12,7 @@
 //! This module contains only plain values. `transport/tls.rs` creates, parses and verifies certificates.
 
 mod allowed;
+pub(crate) mod atomic;
 mod cookie;
 pub(crate) mod files;
 #[cfg(feature = "guests")]
@@ -24,9 +25,9 @@ use std::fmt;
 use std::path::Path;
 
 pub use self::allowed::{AllowList, KeyFingerprint, MAX_ALLOW_LIST_LEN};
+pub use self::cookie::read_cookie;
 pub use self::cookie::{Cookie, MAX_COOKIE_LEN, MIN_PASSPHRASE_LEN};
 pub(crate) use self::cookie::{allows_passphrase, contains_generated};
-pub use self::cookie::{decode_text, read_cookie};
 #[cfg(feature = "guests")]
 pub(crate) use self::keys::guest_seed;
 pub(crate) use self::keys::{ClusterKeys, HandshakeRole, HelloKey, ProofInput, ResetKey, certificate_name};

@@ -17,7 +17,7 @@
 
 use std::fmt::Display;
 use std::fs::{self, File, OpenOptions, TryLockError};
-use std::io::{self, Write};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::str;
 use std::sync::Arc;
@@ -27,6 +27,7 @@ use sha2::{Digest as _, Sha256};
 
 use crate::error::ElectionError;
 use crate::id::{ClusterName, NodeName};
+use crate::identity::atomic::replace_durably;
 use crate::proto::election::{Vote, VotedFor, VoterSet};
 
 const MAGIC: &[u8; 8] = b"distvote";
@@ -127,18 +128,7 @@ impl VoteDir {
     pub(crate) fn store(&self, election: &str, vote: &Vote) -> Result<(), ElectionError> {
         self.check_mounted()?;
         let path = self.file(election);
-        let bytes = self.encode(election, vote);
-        let temporary = path.with_extension("new");
-        let written = File::create(&temporary).and_then(|mut file| {
-            file.write_all(&bytes)?;
-            file.sync_all()
-        });
-        written.map_err(|error| invalid(&temporary, error))?;
-        fs::rename(&temporary, &path).map_err(|error| invalid(&path, error))?;
-        // Makes the rename durable. Windows cannot open a directory as a file, but flushes a file with its metadata.
-        let (flushed, needs_write) = if cfg!(windows) { (&path, true) } else { (&self.path, false) };
-        let opened = OpenOptions::new().read(true).write(needs_write).open(flushed);
-        opened.and_then(|file| file.sync_all()).map_err(|error| invalid(flushed, error))
+        replace_durably(&path, &self.encode(election, vote)).map_err(|error| invalid(&path, error))
     }
 
     pub(crate) fn encode(&self, election: &str, vote: &Vote) -> Vec<u8> {

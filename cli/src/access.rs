@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
+use distribute::__companion::unquoted;
 use distribute::__companion::{Setting, Settings, read_cookie};
 use distribute::error::{AuthError, ConnectError, IdentityError, ParseError};
 use distribute::guest::GuestCredential;
@@ -101,9 +102,9 @@ enum Names {
     Any,
 }
 
-/// Removes the byte order mark, white space or quotes that a variable from a file may have.
+/// Also removes a single quote at either end of a name, because a list in quotes is split at its commas first.
 pub(crate) fn trimmed(text: &str) -> &str {
-    text.trim_matches(|c: char| c.is_whitespace() || matches!(c, '\u{feff}' | '"' | '\''))
+    unquoted(text).trim_matches(['"', '\''])
 }
 
 pub(crate) fn node_name(text: &str) -> Result<NodeName, ParseError> {

@@ -3,13 +3,13 @@
 mod authority;
 mod new;
 
-use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use clap::{Args, Subcommand};
 use distribute::__companion::{
-    MAX_NODE_FILE, Readers, Setting, Settings, decode_text, read_file, replace_file, shell_word,
+    MAX_NODE_FILE, Readers, Setting, Settings, create_file, decode_text, directory_of, read_file, replace_file,
+    shell_word,
 };
 use distribute::NodeName;
 use serde_json::json;
@@ -131,7 +131,7 @@ fn renew(file: &Path, directory: &Path, lifetime: Duration, output: &Output) -> 
         .map_err(|reason| Failure::Failed(FAILED, format!("{}: {reason}", file.display())))?;
 
     let bytes = read_file(file, MAX_NODE_FILE).map_err(|error| file_failure(file, &error))?.bytes;
-    let text = decode_text(&bytes).ok_or_else(|| Failure::Failed(FAILED, format!("{} has changed", file.display())))?;
+    let text = decode_text(&bytes).map_err(|_| Failure::Failed(FAILED, format!("{} has changed", file.display())))?;
     let credentials = authority.issue(&name, &cluster, lifetime)?;
     let mut text = text.replace(old_certificate, &credentials.certificate).replace(old_key, &credentials.key);
     // The file may have a list of another origin, whose entries must stay.
@@ -233,17 +233,7 @@ fn replace(path: &Path, text: &str, readers: Readers) -> Result<(), Failure> {
 
 /// Writes a private file, which appears whole, and never replaces another one.
 fn create(path: &Path, text: &str) -> Result<(), Failure> {
-    let create = || {
-        let mut file = tempfile::NamedTempFile::new_in(directory_of(path))?;
-        file.write_all(text.as_bytes())?;
-        file.as_file().sync_all()?;
-        file.persist_noclobber(path).map(drop).map_err(|failure| failure.error)
-    };
-    create().map_err(|error| file_failure(path, &error))
-}
-
-fn directory_of(path: &Path) -> &Path {
-    path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or_else(|| Path::new("."))
+    create_file(path, text).map_err(|error| file_failure(path, &error))
 }
 
 fn file_failure(path: &Path, error: &dyn std::error::Error) -> Failure {

@@ -1,15 +1,16 @@
 //! Tables for people, JSON for scripts, and failures with their exit status.
 
-use std::error::Error;
 use std::fmt::Display;
 use std::io::{self, Write};
 use std::process::ExitCode;
 use std::time::{Duration, SystemTime};
 
+pub(crate) use distribute::__companion::explain;
 use distribute::NodeName;
 use distribute::inspect::RecentEvent;
 use serde::Serialize;
 use serde_json::{Map, Value, json};
+use unicode_width::UnicodeWidthStr;
 
 /// Reason why a command failed.
 #[derive(Debug)]
@@ -61,14 +62,6 @@ impl From<io::Error> for Failure {
 pub(crate) fn warn(message: impl Display) {
     for line in message.to_string().lines() {
         let _ = writeln!(io::stderr(), "{}", printable(line));
-    }
-}
-
-/// Returns an error with its causes.
-pub(crate) fn explain(error: &dyn Error) -> String {
-    match error.source() {
-        Some(cause) => format!("{error}: {}", explain(cause)),
-        None => error.to_string(),
     }
 }
 
@@ -134,12 +127,13 @@ const MAX_PADDING: usize = 255;
 
 /// Aligns the columns of a table.
 fn table<const N: usize>(rows: &[[String; N]]) -> String {
-    let width =
-        |column: usize| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or_default().min(MAX_PADDING);
+    let rows: Vec<_> = rows.iter().map(|row| row.each_ref().map(|cell| printable(cell))).collect();
+    let width = |column: usize| rows.iter().map(|row| row[column].width()).max().unwrap_or_default().min(MAX_PADDING);
     let widths: Vec<_> = (0..N).map(width).collect();
     let mut text = String::new();
-    for row in rows {
-        let cells = row.iter().zip(&widths).map(|(cell, width)| format!("{:width$}", printable(cell)));
+    for row in &rows {
+        let cells =
+            row.iter().zip(&widths).map(|(cell, width)| cell.clone() + &" ".repeat(width.saturating_sub(cell.width())));
         text.push_str(cells.collect::<Vec<_>>().join("  ").trim_end());
         text.push('\n');
     }

@@ -1,6 +1,7 @@
 //! Errors of stores and of hosts.
 
 use distribute::__companion::encoder_cause;
+pub(crate) use distribute::__companion::explain;
 use distribute::error::CodecError;
 use distribute::error::{OtherError, Retryable};
 use distribute::{Effect, Message, NodeName};
@@ -152,14 +153,6 @@ macro_rules! conversions {
 pub(crate) use conversions;
 
 conversions!(StoreError HostError TransferError);
-
-/// Returns the text of an error with its causes.
-pub(crate) fn explain(error: &dyn std::error::Error) -> String {
-    match error.source() {
-        Some(cause) => format!("{error}: {}", explain(cause)),
-        None => error.to_string(),
-    }
-}
 
 /// Describes why a stored value cannot be decoded. The text of the type's own code is left out, because it may quote the value.
 pub(crate) fn decoder_error(error: &CodecError) -> String {

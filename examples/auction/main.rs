@@ -13,6 +13,7 @@ use std::path::PathBuf;
 use std::process::{ExitCode, Stdio};
 
 use axum::BoxError;
+use clap::Parser;
 use distribute::node::stop_signal;
 use distribute_entities::{Entities, SqliteStore};
 use futures_util::FutureExt;
@@ -23,15 +24,17 @@ use tracing_subscriber::filter::LevelFilter;
 
 use crate::options::NodeOptions;
 
-const HELP: &str = "options:
-  --data DIRECTORY  place of the store and the cookie; default auction-data
-  --port PORT       first port for HTTP on 127.0.0.1, or 0 for any; default 8081
-
-These options run one node, until SIGTERM or the end of its input:";
-
+/// Starts three nodes. With the options of a node, it runs only that one, until SIGTERM or the end of its input
+#[derive(Parser)]
 struct Options {
+    /// Place of the store and the cookie
+    #[arg(long, value_name = "DIRECTORY", default_value = "auction-data")]
     data: PathBuf,
+    /// First port for HTTP on 127.0.0.1, or 0 for any
+    #[arg(long, default_value_t = 8081)]
     port: u16,
+    #[command(flatten)]
+    node: Option<NodeOptions>,
 }
 
 #[tokio::main]
@@ -47,21 +50,9 @@ async fn main() -> ExitCode {
 }
 
 async fn run() -> Result<(), BoxError> {
-    let mut arguments = pico_args::Arguments::from_env();
-    if arguments.contains("--help") {
-        println!("{HELP}\n  {}", NodeOptions::HELP);
-        return Ok(());
-    }
-    let options = Options {
-        data: arguments.opt_value_from_str("--data")?.unwrap_or_else(|| "auction-data".into()),
-        port: arguments.opt_value_from_str("--port")?.unwrap_or(8081),
-    };
-    let node = NodeOptions::take(&mut arguments)?;
-    if let Some(unknown) = arguments.finish().first() {
-        return Err(format!("unknown argument {unknown:?}; see --help").into());
-    }
+    let options = Options::parse();
     std::fs::create_dir_all(&options.data)?;
-    match node {
+    match options.node.clone() {
         Some(node) => serve(node, &options).await,
         None => start_three(&options).await,
     }

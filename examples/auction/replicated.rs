@@ -23,6 +23,7 @@ use std::process::{ExitCode, Stdio};
 use axum::BoxError;
 use axum::http::StatusCode;
 use axum::routing::{MethodRouter, get};
+use clap::Parser;
 use distribute::node::stop_signal;
 use distribute::{Node, NodeName};
 use distribute_entities::{Entities, ReplicatedStore};
@@ -34,8 +35,21 @@ use tracing_subscriber::prelude::*;
 
 const LOCAL_VOTERS: [&str; 3] = ["a@127.0.0.1:4371", "b@127.0.0.1:4372", "c@127.0.0.1:4373"];
 
-/// The argument of the processes that `start_voters` starts. They end with their input.
-const CHILD: &str = "--child";
+/// Runs the auction on a replicated store. The settings are environment variables
+#[derive(Parser)]
+struct Options {
+    /// Also stops at the end of the input
+    #[arg(long = "child", hide = true)]
+    is_child: bool,
+    #[command(subcommand)]
+    task: Option<Task>,
+}
+
+#[derive(clap::Subcommand)]
+enum Task {
+    /// Only copies the file of a voter
+    Salvage { file: PathBuf, target: PathBuf },
+}
 
 struct Site {
     voters: Vec<NodeName>,
@@ -57,19 +71,10 @@ async fn main() -> ExitCode {
 }
 
 async fn run() -> Result<(), BoxError> {
-    let arguments: Vec<_> = std::env::args_os().skip(1).collect();
-    match &arguments[..] {
-        [] => {}
-        [argument] if argument == CHILD => {}
-        [command, file, target] if command == "salvage" => {
-            println!("{:?}", ReplicatedStore::salvage(file, target).await?);
-            return Ok(());
-        }
-        _ => {
-            return Err(
-                "expected no arguments, or `salvage FILE TARGET`; the settings are environment variables".into()
-            );
-        }
+    let options = Options::parse();
+    if let Some(Task::Salvage { file, target }) = options.task {
+        println!("{:?}", ReplicatedStore::salvage(file, target).await?);
+        return Ok(());
     }
     let mut voters = settings::list("DISTRIBUTE_VOTERS", NodeName::parse)?;
     if voters.is_empty() {
@@ -77,10 +82,10 @@ async fn run() -> Result<(), BoxError> {
     }
     let data = settings::path("DATA_DIR")?.unwrap_or_else(|| "replicated-auction-data".into());
     let site = Site { voters, data, address: settings::value("HTTP_ADDRESS", "127.0.0.1:8081")? };
-    if settings::has_node() { serve(&site).await } else { start_voters(&site).await }
+    if settings::has_node() { serve(&site, options.is_child).await } else { start_voters(&site).await }
 }
 
-async fn serve(site: &Site) -> Result<(), BoxError> {
+async fn serve(site: &Site, is_child: bool) -> Result<(), BoxError> {
     let mut stop = stop_signal()?.boxed();
     let listener = TcpListener::bind(site.address).await.map_err(|error| settings::invalid("HTTP_ADDRESS", &error))?;
     let is_first_start = settings::value("FIRST_START", "false")?;
@@ -103,7 +108,7 @@ async fn serve(site: &Site) -> Result<(), BoxError> {
         Entities::<auction::Auction>::new(&node).host(store.clone()).show_state().wait_for_store().await?;
         Ok::<_, BoxError>(store)
     };
-    if std::env::args_os().any(|argument| argument == CHILD) {
+    if is_child {
         stop = futures_util::future::select(stop, stop::end_of_input().boxed()).map(drop).boxed();
     }
     tokio::select! {
@@ -137,7 +142,7 @@ async fn start_voters(site: &Site) -> Result<(), BoxError> {
         let mut command = Command::new(std::env::current_exe()?);
         command.env("DISTRIBUTE_NODE_NAME", name.as_str()).env("HTTP_ADDRESS", address.to_string());
         command.env("FIRST_START", is_first_start.to_string());
-        children.push(command.arg(CHILD).stdin(Stdio::piped()).spawn()?);
+        children.push(command.arg("--child").stdin(Stdio::piped()).spawn()?);
         if address.port() != 0 {
             address.set_port(address.port().saturating_add(1));
         }

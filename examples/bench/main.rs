@@ -22,28 +22,39 @@ mod waiting;
 use std::process::{ExitCode, Stdio};
 use std::time::Duration;
 
+use clap::Parser;
 use common::{NodeOptions, Result, say};
 use distribute::node::NodeBuilder;
 use distribute::{Cookie, Node};
-use pico_args::Arguments;
 use tokio::process::Command;
 use tracing_subscriber::filter::{FilterExt, filter_fn};
 use tracing_subscriber::prelude::*;
 
-const HELP: &str = "\
-Measures messages, calls and streams. A run fills the link for 25 seconds or more, and slows down all other traffic.
-Without the options of a node, it uses two processes on loopback.
-  --wait               waits for any number of runs, one at a time, until Ctrl-C
-  --peer NODE          measures the path to that waiting node. The part before the @ is enough if it is unique
-  --seconds N          duration of each row after its warm-up, up to 60. The default is 2, or 25 round trips
-  --json               prints JSON instead of the table
-Each side joins as a client, and two sides need no other node. A name must begin with `bench`, so that it
-displaces no other node. Options of a node:";
+/// Measures messages, calls and streams. A run fills the link for 25 seconds or more, and slows down all other traffic.
+/// Without the options of a node, it uses two processes on loopback. Each side joins as a client, and two sides need no
+/// other node. A name must begin with `bench`, so that it displaces no other node
+#[derive(Parser)]
+struct Options {
+    /// Waits for any number of runs, one at a time, until Ctrl-C
+    #[arg(long = "wait")]
+    is_waiting: bool,
+    /// Measures the path to that waiting node. The part before the @ is enough if it is unique
+    #[arg(long, value_name = "NODE")]
+    peer: Option<String>,
+    /// Duration of each row after its warm-up, up to 60. The default is 2, or 25 round trips
+    #[arg(long = "seconds", value_name = "N", value_parser = duration)]
+    duration: Option<Duration>,
+    /// Prints JSON instead of the table
+    #[arg(long = "json")]
+    is_json: bool,
+    /// Runs the second process on loopback
+    #[arg(long = "child", hide = true)]
+    is_child: bool,
+    #[command(flatten)]
+    options: Option<NodeOptions>,
+}
 
 const PREFIX: &str = "bench";
-
-/// The argument of the second process on loopback.
-const CHILD: &str = "--child";
 
 /// A cancelled load may still fill a slow link, and its delivery is not worth waiting for.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
@@ -54,18 +65,7 @@ async fn main() -> ExitCode {
 }
 
 async fn run() -> Result<()> {
-    let mut arguments = Arguments::from_env();
-    if arguments.contains(["-h", "--help"]) {
-        say!("{HELP}\n  {}", NodeOptions::HELP);
-        return Ok(());
-    }
-    let is_waiting = arguments.contains("--wait");
-    let is_json = arguments.contains("--json");
-    let is_child = arguments.contains(CHILD);
-    let peer: Option<String> = arguments.opt_value_from_str("--peer")?;
-    let duration = arguments.opt_value_from_fn("--seconds", duration)?;
-    let options = NodeOptions::take(&mut arguments)?;
-    common::finish(arguments)?;
+    let Options { is_waiting, peer, duration, is_json, is_child, options } = Options::parse();
     if is_child {
         return wait_as_child().await;
     }
@@ -82,7 +82,7 @@ async fn run() -> Result<()> {
 
 fn duration(text: &str) -> Result<Duration, &'static str> {
     let seconds = text.parse().ok().filter(|seconds| (0.1..=60.0).contains(seconds));
-    seconds.map(Duration::from_secs_f64).ok_or("--seconds needs a number from 0.1 to 60")
+    seconds.map(Duration::from_secs_f64).ok_or("expected a number from 0.1 to 60")
 }
 
 /// Shows warnings, and the library's hint at a small socket buffer, which has a lower level.
@@ -141,7 +141,7 @@ async fn measure_loopback(duration: Option<Duration>) -> Result<report::Report> 
     for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("DISTRIBUTE_")) {
         command.env_remove(name);
     }
-    let _child = command.arg(CHILD).envs(settings).stdin(Stdio::piped()).kill_on_drop(true).spawn()?;
+    let _child = command.arg("--child").envs(settings).stdin(Stdio::piped()).kill_on_drop(true).spawn()?;
     measure(node.clone(), "bench-far", duration).await
 }
 

@@ -10,9 +10,9 @@ use std::path::PathBuf;
 use std::process::{ExitCode, Stdio};
 use std::time::Duration;
 
+use clap::{Args, Parser};
 use distribute::Node;
 use distribute::node::NodeBuilder;
-use pico_args::Arguments;
 use tempfile::TempDir;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
@@ -39,27 +39,26 @@ pub(crate) fn print(line: &str) {
     let _ = writeln!(output, "{line}").and_then(|()| output.flush());
 }
 
-/// Runs the demo if the command line is empty, and one node otherwise. `help` describes the options that `parse` reads.
-pub(crate) async fn main<T>(
-    help: &str,
-    parse: impl FnOnce(&mut Arguments) -> Result<T, pico_args::Error>,
+/// Without options, the example runs a demo on this host. With options, it runs one node
+#[derive(Parser)]
+struct CommandLine<T: Args> {
+    #[command(flatten)]
+    own: T,
+    #[command(flatten)]
+    node: NodeOptions,
+}
+
+/// Runs the demo if the command line is empty, and one node otherwise. `T` has the example's own options.
+pub(crate) async fn main<T: Args>(
     node: impl AsyncFnOnce(NodeBuilder, T) -> Result<()>,
     demo: impl AsyncFnOnce() -> Result<()>,
 ) -> ExitCode {
     let run = async {
-        let mut arguments = Arguments::from_env();
-        if arguments.contains("--help") {
-            say!("Without options, the example runs a demo on this host. Options of one node:");
-            say!("  {}\n  {help}", NodeOptions::HELP);
-            return Ok(());
-        }
         if std::env::args_os().len() == 1 {
             return demo().await;
         }
-        let options = NodeOptions::take(&mut arguments)?.ok_or("--name or --node-file is required; see --help")?;
-        let more = parse(&mut arguments)?;
-        finish(arguments)?;
-        node(options.builder()?, more).await
+        let options = CommandLine::parse();
+        node(options.node.builder()?, options.own).await
     };
     exit_code(run.await)
 }
@@ -88,14 +87,6 @@ pub(crate) fn log_filter(default: &str) -> Result<Targets> {
     let text = std::env::var_os("RUST_LOG").unwrap_or_else(|| default.into());
     let filter = text.to_string_lossy().trim().trim_matches(['\u{feff}', '"', '\'']).parse();
     Ok(filter.map_err(|error| format!("RUST_LOG: {error}"))?)
-}
-
-/// Fails if unknown arguments are left.
-pub(crate) fn finish(arguments: Arguments) -> Result<()> {
-    match &*arguments.finish() {
-        [] => Ok(()),
-        rest => Err(format!("unknown arguments {rest:?}; see --help").into()),
-    }
 }
 
 /// Returns the lines of the standard input, whose end stops the example. A separate thread reads them, so that a

@@ -23,10 +23,10 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
+use clap::Parser;
 use distribute::node::stop_signal;
 use distribute::{Message, Node, NodeName};
 use distribute_entities::{Entities, PostgresStore, RemoteStore, SqliteStore, entity};
-use pico_args::Arguments;
 use serde::{Deserialize, Serialize};
 use tracing_subscriber::prelude::*;
 
@@ -52,12 +52,27 @@ impl Room {
     }
 }
 
-const HELP: &str = "\
-  --postgres URL       database of the rooms, such as postgres://user:password@10.0.0.9/chat. Also for the demo
-  --sqlite FILE        file of the rooms, for hosts on one machine
-  --remote NAME        node that serves the file of the rooms, for hosts on any machine
-  --serve FILE         hosts nothing: serves this file to the hosts
-  --post SECONDS       hosts nothing: posts messages for this time, and compares them with the stored ones";
+/// Without the options of a node, the example runs a demo on this host
+#[derive(Parser)]
+struct Options {
+    /// Database of the rooms, such as postgres://user:password@10.0.0.9/chat. Also for the demo
+    #[arg(long, value_name = "URL", group = "role")]
+    postgres: Option<String>,
+    /// File of the rooms, for hosts on one machine
+    #[arg(long, value_name = "FILE", group = "role", requires = "NodeOptions")]
+    sqlite: Option<PathBuf>,
+    /// Node that serves the file of the rooms, for hosts on any machine
+    #[arg(long, value_name = "NAME", group = "role", requires = "NodeOptions")]
+    remote: Option<NodeName>,
+    /// Hosts nothing: serves this file to the hosts
+    #[arg(long, value_name = "FILE", group = "role", requires = "NodeOptions")]
+    serve: Option<PathBuf>,
+    /// Hosts nothing: posts messages for this time, and compares them with the stored ones
+    #[arg(long, value_name = "SECONDS", group = "role", requires = "NodeOptions")]
+    post: Option<u32>,
+    #[command(flatten)]
+    node: Option<NodeOptions>,
+}
 
 #[tokio::main]
 async fn main() -> ExitCode {
@@ -65,26 +80,12 @@ async fn main() -> ExitCode {
 }
 
 async fn run() -> Result<()> {
-    let mut arguments = Arguments::from_env();
-    if arguments.contains("--help") {
-        say!("Without --name, the example runs a demo on this host. Options of one node:");
-        say!("  {}\n  {HELP}", NodeOptions::HELP);
-        return Ok(());
-    }
+    let Options { postgres, sqlite, remote, serve, post, node } = Options::parse();
     let log = tracing_subscriber::fmt::layer().with_writer(std::io::stderr);
     tracing_subscriber::registry().with(log).with(common::log_filter("error,distribute::entities=warn")?).init();
-    let postgres: Option<String> = arguments.opt_value_from_str("--postgres")?;
-    let Some(options) = NodeOptions::take(&mut arguments)? else {
-        common::finish(arguments)?;
-        return demo::run(postgres).await;
-    };
-    let mut roles = Vec::from_iter(postgres.map(Role::Postgres));
-    roles.extend(arguments.opt_value_from_str("--sqlite")?.map(Role::Sqlite));
-    roles.extend(arguments.opt_value_from_str("--remote")?.map(Role::Remote));
-    roles.extend(arguments.opt_value_from_str("--serve")?.map(Role::Serve));
-    roles.extend(arguments.opt_value_from_str("--post")?.map(Role::Post));
-    common::finish(arguments)?;
-    let [role] = &roles[..] else {
+    let Some(options) = node else { return demo::run(postgres).await };
+    let hosts = [postgres.map(Role::Postgres), sqlite.map(Role::Sqlite), remote.map(Role::Remote)];
+    let Some(role) = &hosts.into_iter().chain([serve.map(Role::Serve), post.map(Role::Post)]).flatten().next() else {
         return Err("a node needs one of --postgres, --sqlite, --remote, --serve and --post; see --help".into());
     };
 

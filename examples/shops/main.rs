@@ -25,6 +25,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
+use clap::Parser;
 use distribute::guest::GuestCredential;
 use distribute::node::{NodeBuilder, stop_signal};
 use distribute::{Cookie, Node};
@@ -34,8 +35,7 @@ use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 use tracing_subscriber::filter::LevelFilter;
 
-use crate::node_options::NodeOptions;
-use crate::options::{BackendOptions, HELP, Options, Role};
+use crate::options::{BackendOptions, Options, Role};
 use crate::protocol::{Item, SALES, ShopId};
 use crate::till::RegisterClient;
 
@@ -57,16 +57,13 @@ async fn main() -> ExitCode {
 }
 
 async fn run() -> Result<(), Error> {
-    let Some(options) = Options::parse()? else {
-        println!("{HELP}\n  {}", NodeOptions::HELP);
-        return Ok(());
-    };
+    let options = Options::parse();
     std::fs::create_dir_all(&options.data)?;
     match &options.role {
-        Role::All => launcher::run(&options).await,
-        Role::Backend(backend) => run_backend(backend, &options).await,
-        Role::Till(gates) => run_till(gates, &options).await,
-        Role::Issue(shop) => issue(shop, &options.data).map(|file| println!("wrote {}", file.display())),
+        None => launcher::run(&options).await,
+        Some(Role::Backend(backend)) => run_backend(backend, &options).await,
+        Some(Role::Till { gates }) => run_till(gates, &options).await,
+        Some(Role::Issue { shop }) => issue(shop, &options.data).map(|file| println!("wrote {}", file.display())),
     }
 }
 

@@ -7,6 +7,7 @@ use std::panic::AssertUnwindSafe;
 use axum::http::header::{CONTENT_TYPE, WWW_AUTHENTICATE};
 use axum::http::{HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
+use distribute::__companion::explain;
 use distribute::Effect;
 use distribute::trace::TraceId;
 use futures_util::FutureExt;
@@ -234,7 +235,7 @@ impl Failure {
             let trace_id = TraceId::current().unwrap_or_else(TraceId::generate);
             let admitted = route.map_or_else(WarningLimit::admit_on_thread, |route| route.warnings.admit());
             let route = route.map(|route| route.name.as_str());
-            warn_limited!(admitted, route, %trace_id, error = with_causes(&*cause), "request failed");
+            warn_limited!(admitted, route, %trace_id, error = explain(&*cause), "request failed");
             message = format!("{message}; trace id {trace_id}");
         }
         let effect = match self.effect {
@@ -252,11 +253,6 @@ impl Failure {
         }
         response
     }
-}
-
-/// Returns an error as a text, which a log escapes. It would not escape an error itself.
-pub(crate) fn with_causes(error: &dyn Error) -> String {
-    error.source().map_or_else(|| error.to_string(), |cause| format!("{error}: {}", with_causes(cause)))
 }
 
 impl IntoResponse for Failure {

@@ -34,6 +34,7 @@ use crate::session::handlers::Class;
 use crate::shared::Shared;
 use crate::shared::method_stats::MethodStats;
 use crate::util::sync::lock;
+use crate::util::text::explain;
 use crate::util::trees::IntoTree;
 use crate::views::names::NameEntry;
 use crate::wire::directory::Text;
@@ -455,8 +456,7 @@ pub(super) fn check_member(shared: &Shared, name: &NodeName) -> Result<(), Strin
 
 /// Returns the text of a failed call with its causes.
 pub(super) fn describe(error: CallError) -> String {
-    let causes = std::iter::successors(Some(&error as &dyn std::error::Error), |error| error.source());
-    causes.map(ToString::to_string).collect::<Vec<_>>().join(": ")
+    explain(&error)
 }
 
 /// Parses a position that is a number.

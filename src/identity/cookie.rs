@@ -2,12 +2,10 @@
 
 mod text;
 
-use std::ffi::{OsStr, OsString};
-use std::fmt;
-use std::fs::{self, File, OpenOptions};
-use std::io::{self, Write};
-use std::path::{Path, PathBuf};
+use std::ffi::OsStr;
+use std::path::Path;
 use std::sync::{Arc, OnceLock};
+use std::{fmt, io};
 
 use argon2::{Algorithm, Argon2, Params, Version};
 use data_encoding::{BASE32_NOPAD, HEXLOWER};
@@ -15,10 +13,11 @@ use sha2::{Digest, Sha256};
 use zeroize::Zeroizing;
 
 pub(crate) use self::text::contains_generated;
-use super::{SecretKey, files, with_clean_stack};
+use super::{SecretKey, atomic, files, with_clean_stack};
 use crate::error::IdentityError;
 use crate::id::ClusterName;
 use crate::util::random::fill_random;
+use crate::util::text::{decode_text, parse_flag, unquoted};
 
 /// Maximum length of a cookie, in bytes.
 pub const MAX_COOKIE_LEN: usize = 1024;
@@ -101,7 +100,7 @@ impl Accept {
 /// Returns whether the environment allows a passphrase in a file or a variable.
 pub(crate) fn allows_passphrase() -> bool {
     let value = std::env::var("DISTRIBUTE_ALLOW_PASSPHRASE").unwrap_or_default();
-    value.trim().trim_matches(['"', '\'']).eq_ignore_ascii_case("true")
+    parse_flag(unquoted(&value)) == Some(true)
 }
 
 impl Cookie {
@@ -119,7 +118,7 @@ impl Cookie {
     /// it inherits the permissions of its directory, which must therefore be private.
     ///
     /// Processes that start at the same time on one host get the same cookie, because the file is created atomically
-    /// and never replaces another. The directory must exist, on a file system with hard links.
+    /// and never replaces another. The directory must exist.
     ///
     /// # Errors
     /// Returns the errors of [`Cookie::load`], and [`IdentityError::Create`] if the file cannot be written.
@@ -192,7 +191,7 @@ impl Cookie {
     /// Returns [`IdentityError::InvalidCookie`] if the passphrase has fewer than 16 bytes or fewer than 8 different ones, is a
     /// well-known default, or is not valid as a cookie.
     pub fn from_passphrase(passphrase: impl AsRef<str>) -> Result<Self, IdentityError> {
-        Self::find(passphrase.as_ref(), Accept::Strong, "the given passphrase")
+        Self::from_given(passphrase.as_ref(), Accept::Strong)
     }
 
     /// Creates a cookie from a passphrase without checking its strength, and logs a warning.
@@ -203,7 +202,7 @@ impl Cookie {
     /// # Errors
     /// Returns [`IdentityError::InvalidCookie`] if the passphrase is empty or not valid as a cookie.
     pub fn from_weak_passphrase(passphrase: impl AsRef<str>) -> Result<Self, IdentityError> {
-        Self::find(passphrase.as_ref(), Accept::Weak, "the given passphrase").inspect(Self::warn_if_weak)
+        Self::from_given(passphrase.as_ref(), Accept::Weak).inspect(Self::warn_if_weak)
     }
 
     /// Creates a cookie from a whole text, as version 0.1.0 reads it: a byte order mark, quotes and `NAME=` are part of
@@ -276,7 +275,8 @@ impl Cookie {
 
     fn create(path: &Path) -> Result<Self, IdentityError> {
         let cookie = Self::generate();
-        match publish(path, &cookie) {
+        let text = Zeroizing::new(cookie.reveal());
+        match atomic::create(path, &Zeroizing::new([&text, "\n"].concat())) {
             Ok(()) => {
                 tracing::info!(path = %path.display(), "cookie generated");
                 Ok(cookie)
@@ -303,13 +303,18 @@ impl Cookie {
         Self::from_saved(&content.bytes, Accept::saved(allows_passphrase), &place)
     }
 
+    fn from_given(passphrase: &str, accept: Accept) -> Result<Self, IdentityError> {
+        Self::find(passphrase, passphrase, accept, "the given passphrase")
+    }
+
     /// Parses the content of a file, a variable or an entry of a secret store.
     fn from_saved(bytes: &[u8], accept: Accept, place: &str) -> Result<Self, IdentityError> {
         if bytes.len() > MAX_SOURCE_LEN {
             return Err(CookieFault::TooLong.found_in(place));
         }
-        let text = with_clean_stack(|| text::decode(bytes)).map_err(|fault| fault.found_in(place))?;
-        let cookie = Self::find(text::line(&text), accept, place)?;
+        let text = with_clean_stack(|| decode_text(bytes)).map_err(|_| CookieFault::NotUtf8.found_in(place))?;
+        let verbatim = str::from_utf8(bytes).unwrap_or_default();
+        let cookie = Self::find(text::line(&text), text::line(verbatim), accept, place)?;
         if let Secret::Passphrase { text, .. } = &*cookie.0
             && let Some(part) = text::doubtful_part(text)
         {
@@ -318,11 +323,11 @@ impl Cookie {
         Ok(cookie)
     }
 
-    /// Parses the cookie in a text that may have additions.
-    fn find(text: &str, accept: Accept, place: &str) -> Result<Self, IdentityError> {
+    /// Parses the cookie in a text that may have additions. `verbatim` still has its byte order mark.
+    fn find(text: &str, verbatim: &str, accept: Accept, place: &str) -> Result<Self, IdentityError> {
         let found = with_clean_stack(|| {
             let essence = Self::essence(text)?;
-            let is_also_passphrase = essence.len() != text.len() && Self::parse(text, Accept::Weak).is_ok();
+            let is_also_passphrase = essence.len() != verbatim.len() && Self::parse(verbatim, Accept::Weak).is_ok();
             Ok((Self::parse(essence, accept)?, is_also_passphrase))
         });
         let (cookie, is_also_passphrase) = found.map_err(|fault: CookieFault| fault.found_in(place))?;
@@ -547,55 +552,9 @@ fn stretch(passphrase: &str, cluster: &ClusterName) -> SecretKey {
     key
 }
 
-/// Writes the cookie next to its final place and links it there, which fails if another file took the place.
-fn publish(path: &Path, cookie: &Cookie) -> io::Result<()> {
-    let temp = temporary_path(path)?;
-    let text = Zeroizing::new(cookie.reveal());
-    let linked = write_private(&temp, text.as_bytes()).and_then(|()| fs::hard_link(&temp, path));
-    let removed = fs::remove_file(&temp);
-    linked.and(removed)?;
-    sync_directory_of(path);
-    Ok(())
-}
-
-/// Returns a random, hidden name beside a file.
-pub(super) fn temporary_path(path: &Path) -> io::Result<PathBuf> {
-    let file_name = path.file_name().ok_or(io::ErrorKind::InvalidInput)?;
-    let mut suffix = [0; 8];
-    fill_random(&mut suffix);
-    let mut temp_name = OsString::from(".");
-    temp_name.push(file_name);
-    temp_name.push(format!(".{}", HEXLOWER.encode(&suffix)));
-    Ok(path.with_file_name(temp_name))
-}
-
-/// Lets the name of a new file survive a power cut, if the file system can.
-pub(super) fn sync_directory_of(path: &Path) {
-    if let Some(directory) = path.parent().filter(|_| cfg!(unix)) {
-        let directory = if directory.as_os_str().is_empty() { Path::new(".") } else { directory };
-        let _ = File::open(directory).and_then(|directory| directory.sync_all());
-    }
-}
-
-/// Decodes a file in UTF-8, or in UTF-16 with a byte order mark.
-pub fn decode_text(bytes: &[u8]) -> Option<Zeroizing<String>> {
-    with_clean_stack(|| text::decode(bytes)).ok()
-}
-
-fn write_private(path: &Path, text: &[u8]) -> io::Result<()> {
-    let mut options = OpenOptions::new();
-    options.write(true).create_new(true);
-    #[cfg(unix)]
-    std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
-    let mut file = options.open(path)?;
-    file.write_all(text)?;
-    file.write_all(b"\n")?;
-    file.sync_all()
-}
-
 #[cfg(test)]
 mod tests {
-    use std::assert_matches;
+    use std::{assert_matches, fs};
 
     use super::super::keys::{ClusterKeys, HandshakeRole, ProofInput};
     use super::*;

@@ -1,7 +1,6 @@
 //! Permissions and revocations of guests. Both are stored formats, which the documentation of
 //! `GuestCredential` and [`Revocations`] describes.
 
-pub(crate) mod files;
 mod grant;
 mod name;
 mod revocations;

@@ -18,9 +18,12 @@
 //! Whole fleets reach a gate from one address. A gate therefore treats a guest like a member if its first packet is
 //! marked for this gate, and admits the other handshakes of a throttled source at a limited rate.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::net::IpAddr;
+use std::num::NonZero;
 use std::time::{Duration, Instant};
+
+use lru::LruCache;
 
 use crate::id::Source;
 
@@ -123,20 +126,21 @@ pub(crate) struct Admission {
     regular: usize,
     reserved: usize,
     /// Sources that must validate their address, and until when.
-    unvalidated_failures: LruMap<Instant>,
+    unvalidated_failures: LruCache<Source, Instant>,
     /// Failures of sources with validated addresses.
-    validated_failures: LruMap<FailureRecord>,
+    validated_failures: LruCache<Source, FailureRecord>,
     counters: AdmissionStats,
 }
 
 impl Admission {
     pub(crate) fn new(limits: Limits) -> Self {
+        let capacity = const { NonZero::new(MAX_SOURCES).unwrap() };
         Self {
             limits,
             regular: 0,
             reserved: 0,
-            unvalidated_failures: LruMap::default(),
-            validated_failures: LruMap::default(),
+            unvalidated_failures: LruCache::sparse(capacity),
+            validated_failures: LruCache::sparse(capacity),
             counters: AdmissionStats::default(),
         }
     }
@@ -185,17 +189,18 @@ impl Admission {
         now: Instant,
     ) -> AdmissionDecision {
         let Limits { slots, reserved, is_gate } = self.limits;
-        let is_throttled = self.validated_failures.get(&source).is_some_and(|record| record.ignored_until > Some(now));
+        let is_throttled = self.validated_failures.peek(&source).is_some_and(|record| record.ignored_until > Some(now));
         let is_full = self.regular >= slots;
         let is_member = (is_throttled || is_full) && is_member();
         if is_throttled && !is_member {
-            let record = self.validated_failures.get_mut(&source).filter(|_| is_gate);
+            let record = self.validated_failures.peek_mut(&source).filter(|_| is_gate);
             if !record.is_some_and(|record| record.try_handshake(is_validated, now)) {
                 self.counters.ignored_throttled += 1;
                 return AdmissionDecision::Ignore;
             }
         }
-        let needs_validation = is_throttled || self.unvalidated_failures.get(&source).is_some_and(|until| *until > now);
+        let needs_validation =
+            is_throttled || self.unvalidated_failures.peek(&source).is_some_and(|until| *until > now);
         match is_validated {
             false if is_full && !is_member => {
                 self.counters.ignored += 1;
@@ -223,10 +228,10 @@ impl Admission {
         let source = Source::from(from);
         self.counters.failed += 1;
         if !is_validated {
-            *self.unvalidated_failures.touch(source, || now) = now + FAILURES_WINDOW;
+            self.unvalidated_failures.put(source, now + FAILURES_WINDOW);
             return;
         }
-        let record = self.validated_failures.touch(source, FailureRecord::default);
+        let record = self.validated_failures.get_or_insert_mut(source, FailureRecord::default);
         if record.ignored_until > Some(now) {
             if self.limits.is_gate {
                 // Each end of the throttling would allow a burst beside the rate.
@@ -243,50 +248,6 @@ impl Admission {
             record.ignored_until = Some(now + IGNORE_DURATION);
             self.counters.sources_throttled += 1;
         }
-    }
-}
-
-/// Values for the most recently updated sources, at most [`MAX_SOURCES`].
-#[derive(Debug)]
-struct LruMap<T> {
-    entries: BTreeMap<Source, (u64, T)>,
-    /// Sources by the time of their last update, oldest first.
-    by_age: BTreeMap<u64, Source>,
-    last: u64,
-}
-
-impl<T> Default for LruMap<T> {
-    fn default() -> Self {
-        Self { entries: BTreeMap::new(), by_age: BTreeMap::new(), last: 0 }
-    }
-}
-
-impl<T> LruMap<T> {
-    fn get(&self, source: &Source) -> Option<&T> {
-        self.entries.get(source).map(|(_, value)| value)
-    }
-
-    fn get_mut(&mut self, source: &Source) -> Option<&mut T> {
-        self.entries.get_mut(source).map(|(_, value)| value)
-    }
-
-    fn touch(&mut self, source: Source, make: impl FnOnce() -> T) -> &mut T {
-        self.last += 1;
-        let seq = self.last;
-        self.by_age.insert(seq, source);
-        let before = self.entries.get(&source).map(|(seq, _)| *seq);
-        match before {
-            Some(before) => drop(self.by_age.remove(&before)),
-            None if self.entries.len() >= MAX_SOURCES => {
-                if let Some((_, oldest)) = self.by_age.pop_first() {
-                    self.entries.remove(&oldest);
-                }
-            }
-            None => {}
-        }
-        let (at, value) = self.entries.entry(source).or_insert_with(|| (seq, make()));
-        *at = seq;
-        value
     }
 }
 
@@ -522,8 +483,7 @@ mod tests {
         };
         assert!([0, 1, MAX_SOURCES - 1].into_iter().all(|n| ignored(&mut admission, n)));
         admission.record_failure(source(MAX_SOURCES), true, now);
-        assert_eq!(admission.validated_failures.entries.len(), MAX_SOURCES);
-        assert_eq!(admission.validated_failures.by_age.len(), MAX_SOURCES);
+        assert_eq!(admission.validated_failures.len(), MAX_SOURCES);
         assert!(ignored(&mut admission, 0) && !ignored(&mut admission, 1) && ignored(&mut admission, 2));
     }
 }

@@ -5,10 +5,11 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::net::{SocketAddr, ToSocketAddrs};
+use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use dns_lookup::{AddrInfoHints, LookupErrorKind, SockType};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::{Instant, timeout};
 
@@ -91,22 +92,21 @@ impl Resolver {
 
     async fn look_up(&self, host: String, port: u16) -> io::Result<Vec<SocketAddr>> {
         match &self.network.0 {
-            Kind::System => match in_thread(move || (host.as_str(), port).to_socket_addrs()).await? {
-                Ok(addresses) => Ok(addresses.collect()),
-                Err(error) if is_unknown_name(&error) => Ok(Vec::new()),
-                Err(error) => Err(error),
-            },
+            Kind::System => in_thread(move || ask_system(&host, port)).await?,
             #[cfg(feature = "sim")]
             Kind::Sim(network) => Ok(network.look_up(&host).await?.into_iter().map(|ip| (ip, port).into()).collect()),
         }
     }
 }
 
-/// Returns whether DNS has responded that the name has no address. On Unix, std keeps only the text of the error.
-fn is_unknown_name(error: &io::Error) -> bool {
-    // `WSAHOST_NOT_FOUND` and `WSANO_DATA` of Windows; `EAI_NONAME` and `EAI_NODATA` of glibc, macOS, BSD and musl.
-    let texts = ["not known", "No address associated", "does not resolve", "no usable address"];
-    matches!(error.raw_os_error(), Some(11001 | 11004)) || texts.iter().any(|text| error.to_string().contains(text))
+/// Returns no address if DNS has responded that the name has none. Blocks.
+fn ask_system(host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
+    let hints = AddrInfoHints { socktype: SockType::Stream.into(), ..AddrInfoHints::default() };
+    match dns_lookup::getaddrinfo(Some(host), Some(&port.to_string()), Some(hints)) {
+        Ok(found) => found.map(|entry| Ok(entry?.sockaddr)).collect(),
+        Err(error) if matches!(error.kind(), LookupErrorKind::NoName | LookupErrorKind::NoData) => Ok(Vec::new()),
+        Err(error) => Err(error.into()),
+    }
 }
 
 /// Runs a lookup in a separate thread, which is never joined.
@@ -132,10 +132,11 @@ mod tests {
 
     #[test]
     fn unknown_name_is_distinguished_from_a_failure() {
-        let is_unknown =
-            |text| is_unknown_name(&io::Error::other(format!("failed to lookup address information: {text}")));
-        assert!(is_unknown("Name or service not known") && is_unknown("Name does not resolve"));
-        assert!(!is_unknown("Temporary failure in name resolution") && !is_unknown("Try again"));
+        assert_eq!(ask_system("127.0.0.1", 7).unwrap(), [([127, 0, 0, 1], 7).into()]);
+        // glibc asks no server for a name with an empty label.
+        #[cfg(all(target_os = "linux", target_env = "gnu"))]
+        assert_eq!(ask_system("a..b", 7).unwrap(), []);
+        assert!(ask_system("a\0b", 7).is_err());
     }
 
     #[tokio::test(start_paused = true)]

@@ -13,10 +13,10 @@
 pub(crate) mod channels;
 pub(crate) mod delay;
 pub(crate) mod dial;
+mod exchange;
 pub(crate) mod exit;
 pub(crate) mod listener;
 mod proxy;
-mod response;
 pub(crate) mod routes;
 mod tcp;
 mod trust;

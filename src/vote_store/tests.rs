@@ -169,7 +169,7 @@ fn failed_write_keeps_the_previous_vote() {
     // The superuser can write to read-only directories, but no file can replace a directory.
     let obstacle = votes.file("billing").with_extension("new");
     fs::create_dir(&obstacle).unwrap();
-    assert_matches!(votes.store("billing", &vote(8)), Err(ElectionError::VoteFile { path, .. }) if path == obstacle);
+    assert_matches!(votes.store("billing", &vote(8)), Err(ElectionError::VoteFile { path, .. }) if path == votes.file("billing"));
     assert_eq!(votes.load("billing"), Ok(Some(vote(7))));
     fs::remove_dir(&obstacle).unwrap();
     votes.store("billing", &vote(8)).unwrap();

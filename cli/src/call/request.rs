@@ -25,9 +25,8 @@ pub(super) fn parse(text: &str) -> Result<Json, String> {
     if input.len() as u64 > MAX_INPUT {
         return Err(format!("the input has more than {MAX_INPUT} bytes"));
     }
-    let input = decode_text(&input).ok_or("the input is not UTF-8")?;
-    serde_json::from_str(input.trim_start_matches('\u{feff}'))
-        .map_err(|error| format!("invalid JSON: {error}; names and text need double quotes"))
+    let input = decode_text(&input).map_err(|line| format!("the input is not UTF-8 in line {line}"))?;
+    serde_json::from_str(&input).map_err(|error| format!("invalid JSON: {error}; names and text need double quotes"))
 }
 
 pub(super) fn build(method: &Described, key: Option<&str>, json: Option<&Json>) -> Result<Json, String> {

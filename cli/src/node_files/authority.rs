@@ -13,15 +13,15 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use data_encoding::{BASE64, HEXLOWER};
-use distribute::__companion::{MAX_REVOCATIONS, Readers, certificate_uri, decode_text, read_file};
+use distribute::__companion::x509::{self, Certificate, ListHeader};
+use distribute::__companion::{Blocks, MAX_REVOCATIONS, Readers, certificate_uri, decode_text, read_file};
 use distribute::NodeName;
+use pem_rfc7468::LineEnding;
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateRevocationListParams, DistinguishedName, DnType,
     ExtendedKeyUsagePurpose, IsCa, Issuer, KeyIdMethod, KeyPair, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256,
     PublicKeyData, RevokedCertParams, SanType, SerialNumber,
 };
-use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivatePkcs8KeyDer};
 use serde::{Deserialize, Serialize};
 
 use super::{directory_of, file_failure, replace, usage};
@@ -90,6 +90,16 @@ struct Record {
     issued: Vec<Issued>,
 }
 
+impl Record {
+    fn is_subject(&self, name: &[u8]) -> bool {
+        x509::common_name(name).is_some_and(|name| name == self.subject)
+    }
+
+    fn is_issuer_of(&self, list: &[u8]) -> bool {
+        ListHeader::parse(list).is_some_and(|list| self.is_subject(&list.issuer))
+    }
+}
+
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Issued {
@@ -121,7 +131,7 @@ pub(super) struct Credentials {
 pub(super) struct Authority {
     directory: PathBuf,
     record: Record,
-    certificate: CertificateDer<'static>,
+    certificate: Vec<u8>,
     key: KeyPair,
     _lock: File,
 }
@@ -146,7 +156,7 @@ impl Authority {
         params.serial_number = Some(SerialNumber::from_slice(&serial()?));
         params.not_before = date!(Seconds::of(SystemTime::now() - CLOCK_MARGIN));
         params.not_after = date!(NEVER);
-        let certificate = params.self_signed(&key).map_err(unsigned)?.der().clone();
+        let certificate = params.self_signed(&key).map_err(unsigned)?.der().to_vec();
         replace(&draft.path().join(KEY_FILE), &pem("PRIVATE KEY", &key.serialize_der()), Readers::Owner)?;
         replace(&draft.path().join(CERTIFICATE_FILE), &pem("CERTIFICATE", &certificate), Readers::Unchanged)?;
         replace(&draft.path().join(".gitignore"), &format!("/{KEY_FILE}\n"), Readers::Unchanged)?;
@@ -168,15 +178,15 @@ impl Authority {
             )));
         }
         let lock = lock(directory)?;
-        let record = read(directory, RECORD_FILE, parse_record)?;
-        let certificate = read(directory, CERTIFICATE_FILE, |text| {
-            CertificateDer::from_pem_slice(text.as_bytes()).map_err(|_| "it has no certificate in PEM".to_owned())
+        let record = read_record(&directory.join(RECORD_FILE))?;
+        let certificate = read(directory, CERTIFICATE_FILE, |blocks| {
+            Ok(blocks.certificates.first().ok_or("it has no certificate in PEM")?.to_vec())
         })?;
-        let key = read(directory, KEY_FILE, |text| {
-            let der = PrivatePkcs8KeyDer::from_pem_slice(text.as_bytes()).ok();
-            let key =
-                der.and_then(|der| KeyPair::try_from(&der).ok()).ok_or("it has no unencrypted PKCS#8 key in PEM")?;
-            let is_own = contains(&certificate, key.der_bytes()) && contains(&certificate, record.subject.as_bytes());
+        let key = read(directory, KEY_FILE, |blocks| {
+            let key = blocks.keys.first().and_then(|der| KeyPair::try_from(&der[..]).ok());
+            let key = key.ok_or("it has no unencrypted PKCS#8 key in PEM")?;
+            let is_own = Certificate::parse(&certificate)
+                .is_some_and(|own| own.key == key.subject_public_key_info() && record.is_subject(&own.subject));
             is_own.then_some(key).ok_or_else(|| format!("it does not belong to {CERTIFICATE_FILE} and {RECORD_FILE}"))
         })?;
         Ok(Self { directory: directory.to_owned(), record, certificate, key, _lock: lock })
@@ -228,10 +238,9 @@ impl Authority {
     /// Fails unless this authority has issued a certificate for the name, and has not revoked it.
     pub(super) fn check_renewable(&self, certificate: &str, name: &NodeName) -> Result<(), String> {
         let der = BASE64.decode(certificate.as_bytes()).unwrap_or_default();
-        let has_serial =
-            |issued: &&Issued| HEXLOWER.decode(issued.serial.as_bytes()).is_ok_and(|it| contains(&der, &it));
+        let serial = Certificate::parse(&der).map(|certificate| HEXLOWER.encode(&certificate.serial));
         let remedy = "`distribute node new` writes a new file";
-        match self.issued().iter().find(has_serial) {
+        match self.issued().iter().find(|issued| Some(&issued.serial) == serial.as_ref()) {
             None => Err(format!("{} has no record of its certificate; {remedy}", self.directory.display())),
             Some(issued) if issued.name != *name => Err(format!("its certificate is for {}; {remedy}", issued.name)),
             Some(Issued { revoked: Some(_), .. }) => Err(format!("its certificate is revoked; {remedy}")),
@@ -241,7 +250,7 @@ impl Authority {
 
     /// Returns whether a list in base64 is one in the form that [`issue`](Self::issue) returns.
     pub(super) fn has_signed_list(&self, list: &str) -> bool {
-        BASE64.decode(list.as_bytes()).is_ok_and(|der| contains(&der, self.record.subject.as_bytes()))
+        BASE64.decode(list.as_bytes()).is_ok_and(|der| self.record.is_issuer_of(&der))
     }
 
     /// Returns the number of the name's certificates. Repeating the call completes an interrupted one.
@@ -297,9 +306,8 @@ impl Authority {
     pub(super) fn copy_list(&mut self, directory: &Path) -> Result<(), Failure> {
         let path = directory.join(LIST_FILE);
         if path.exists() {
-            read(directory, LIST_FILE, |text| {
-                let der = CertificateRevocationListDer::from_pem_slice(text.as_bytes());
-                let is_own = der.is_ok_and(|der| contains(&der, self.record.subject.as_bytes()));
+            read(directory, LIST_FILE, |Blocks { revocations: lists, .. }| {
+                let is_own = !lists.is_empty() && lists.iter().all(|list| self.record.is_issuer_of(list));
                 is_own.then_some(()).ok_or_else(|| "it is no list of this authority; use another directory".to_owned())
             })?;
         }
@@ -321,12 +329,19 @@ fn parse_record(text: &str) -> Result<Record, String> {
     }
 }
 
-fn read<T>(directory: &Path, name: &str, parse: impl FnOnce(&str) -> Result<T, String>) -> Result<T, Failure> {
+fn read_record(path: &Path) -> Result<Record, Failure> {
+    let bytes = read_file(path, MAX_FILE).map_err(|error| file_failure(path, &error))?.bytes;
+    let text = decode_text(&bytes).map_err(|line| format!("it is not UTF-8 in line {line}"));
+    text.and_then(|text| parse_record(&text)).map_err(|reason| unusable(path, &reason))
+}
+
+fn read<T>(directory: &Path, name: &str, parse: impl FnOnce(Blocks) -> Result<T, String>) -> Result<T, Failure> {
     let path = directory.join(name);
-    let bytes = read_file(&path, MAX_FILE).map_err(|error| file_failure(&path, &error))?.bytes;
-    let text = decode_text(&bytes).ok_or_else(|| "it is not UTF-8".to_owned());
-    let parsed = text.and_then(|text| parse(text.trim_start_matches('\u{feff}')));
-    parsed.map_err(|reason| Failure::Failed(FAILED, format!("{}: {reason}", path.display())))
+    parse(Blocks::load(&path).map_err(|error| file_failure(&path, &error))?).map_err(|reason| unusable(&path, &reason))
+}
+
+fn unusable(path: &Path, reason: &str) -> Failure {
+    Failure::Failed(FAILED, format!("{}: {reason}", path.display()))
 }
 
 /// Keeps two commands from losing each other's entries.
@@ -365,15 +380,8 @@ fn serial() -> Result<[u8; SERIAL_LEN], Failure> {
     Ok(serial)
 }
 
-/// Finds a random value in DER, which needs no parser.
-fn contains(der: &[u8], value: &[u8]) -> bool {
-    !value.is_empty() && der.windows(value.len()).any(|window| window == value)
-}
-
-/// Encodes DER as PEM (RFC 7468).
 fn pem(label: &str, der: &[u8]) -> String {
-    let lines: String = der.chunks(48).map(|line| BASE64.encode(line) + "\n").collect();
-    format!("-----BEGIN {label}-----\n{lines}-----END {label}-----\n")
+    pem_rfc7468::encode_string(label, LineEnding::LF, der).expect("the label is valid")
 }
 
 fn unsigned(error: rcgen::Error) -> Failure {

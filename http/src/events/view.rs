@@ -1,6 +1,6 @@
 //! Events of entities.
 
-use crate::failure::with_causes;
+use distribute::__companion::explain;
 use distribute_entities::{Watch, WatchEvent};
 use futures_util::{Stream, StreamExt};
 use schemars::JsonSchema;
@@ -33,7 +33,7 @@ pub fn view<T>(watch: Watch<WatchEvent<T>>) -> impl Stream<Item = Result<ViewEve
     watch.map(|event| match event? {
         WatchEvent::Current(value) => Ok(ViewEvent::Current { value }),
         WatchEvent::CutOff(cause) => {
-            warn_limited!(WarningLimit::admit_on_thread(), error = with_causes(&cause), "view is cut off");
+            warn_limited!(WarningLimit::admit_on_thread(), error = explain(&cause), "view is cut off");
             Ok(ViewEvent::CutOff)
         }
     })

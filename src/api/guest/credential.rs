@@ -11,7 +11,7 @@ use zeroize::Zeroizing;
 
 use crate::error::{IdentityError, ParseError};
 use crate::id::{ClusterName, IntoNodeName, NodeName};
-use crate::identity::guest::files::{self, Readers};
+use crate::identity::atomic::{self, Readers};
 use crate::identity::guest::{Grant, Permission, Timestamp};
 use crate::identity::{Cookie, PemText};
 use crate::transport::tls::guest::GuestKeys;
@@ -114,7 +114,7 @@ impl GuestCredential {
     /// # Errors
     /// [`IdentityError::Create`]. An existing file is then unchanged.
     pub fn save(&self, path: impl AsRef<Path>) -> Result<(), IdentityError> {
-        files::replace(path.as_ref(), &Zeroizing::new(self.reveal()), Readers::Owner)
+        atomic::replace(path.as_ref(), &Zeroizing::new(self.reveal()), Readers::Owner)
     }
 
     /// Returns this credential with a new expiry. Save it, and pass it to [`Node::set_credential`](crate::Node::set_credential).

@@ -3,13 +3,14 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use crate::api::node::watch::{Watched, describe, fault_of_mount, warn_if_mounted, watch};
+use crate::api::node::watch::{Watched, fault_of_mount, warn_if_mounted, watch};
 use crate::error::IdentityError;
 use crate::identity::PemText;
 use crate::identity::guest::Revocations;
 use crate::shared::Shared;
 use crate::shared::guests::{GateState, ListSource};
 use crate::util::sync::lock;
+use crate::util::text::explain;
 
 pub(super) struct ListFile {
     path: PathBuf,
@@ -58,7 +59,7 @@ impl ListFile {
 
 impl Watched for ListFile {
     async fn check(&mut self, node: &Shared) -> Option<String> {
-        self.apply(node).await.unwrap_or_else(|error| Some(describe(&error)))
+        self.apply(node).await.unwrap_or_else(|error| Some(explain(&error)))
     }
 }
 

@@ -23,6 +23,7 @@ use self::values::Value;
 use crate::error::SettingsError;
 use crate::event_log::target;
 use crate::identity::contains_generated;
+use crate::util::text::trim;
 
 /// The variables and the file of a node. Each value is checked when it is used.
 #[derive(Clone, Default)]
@@ -109,7 +110,7 @@ impl Settings {
 }
 
 fn setting_of_variable(name: &OsStr, value: &OsStr) -> Result<Option<Setting>, SettingsError> {
-    let name = values::trim(name.to_str().unwrap_or_default());
+    let name = trim(name.to_str().unwrap_or_default());
     let setting = Setting::of_name(name);
     if setting.is_some() || TOOL_VARIABLES.contains(&name) {
         return Ok(setting);

@@ -57,8 +57,3 @@ pub(crate) fn fault_of_mount(path: &Path) -> Option<String> {
     mounts::is_orphan(path)
         .then(|| format!("{} was replaced outside of its mount; mount its directory", path.display()))
 }
-
-/// Returns the text of an error with its cause.
-pub(crate) fn describe(error: &dyn std::error::Error) -> String {
-    error.source().map_or_else(|| error.to_string(), |cause| format!("{error}: {cause}"))
-}

@@ -38,10 +38,10 @@ pub(crate) struct InvalidLine {
     pub(crate) reason: String,
 }
 
-/// Splits a text into lines. It may have a byte order mark and any line ends.
+/// Splits a text into lines. It may have any line ends.
 pub(crate) fn lines(text: &str) -> Vec<Line<'_>> {
     let ends = if text.contains('\n') { '\n' } else { '\r' };
-    let lines = text.trim_start_matches('\u{feff}').split(ends).zip(1..);
+    let lines = text.split(ends).zip(1..);
     let parsed = lines.filter_map(|(text, number)| {
         let indent = text.len() - text.trim_start().len();
         let mut words = text.split_whitespace().peekable();

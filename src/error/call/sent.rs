@@ -1,6 +1,5 @@
 //! The form in which a `CallError` is sent and stored. It never gets another variant, so that all versions read it.
 
-use std::error::Error;
 use std::time::Duration;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -8,6 +7,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use super::CallError;
 use crate::error::Effect;
 use crate::id::NodeId;
+use crate::util::text::explain;
 
 macro_rules! variants {
     ($($variant:ident $(($value:ident: $type:ty))? $({ $($field:ident: $field_type:ty),* })?,)*) => {
@@ -53,9 +53,7 @@ variants! {
 
 impl Sent {
     fn forwarded(error: &CallError) -> Self {
-        let causes = std::iter::successors(Some(error as &dyn Error), |error| (*error).source());
-        let reason = causes.map(ToString::to_string).collect::<Vec<_>>().join(": ");
-        Self::Forwarded { reason, effect: error.effect(), is_permanent: error.is_permanent() }
+        Self::Forwarded { reason: explain(error), effect: error.effect(), is_permanent: error.is_permanent() }
     }
 }
 

@@ -9,24 +9,6 @@ pub(super) const BYTE_ORDER_MARK: char = '\u{feff}';
 /// Number of base32 digits after the prefix from which a part of a text counts as a generated cookie.
 const MIN_RECOGNISED_DIGITS: usize = 32;
 
-/// Decodes UTF-8, or UTF-16 with a byte order mark, which Windows PowerShell writes.
-pub(super) fn decode(bytes: &[u8]) -> Result<Zeroizing<String>, CookieFault> {
-    // Reserve enough capacity, because growing would leave copies of the secret in memory.
-    let mut text = Zeroizing::new(String::with_capacity(2 * bytes.len()));
-    let (unit, pairs): (fn([u8; 2]) -> u16, _) = match bytes.as_chunks() {
-        ([[0xff, 0xfe], pairs @ ..], []) => (u16::from_le_bytes, pairs),
-        ([[0xfe, 0xff], pairs @ ..], []) => (u16::from_be_bytes, pairs),
-        _ => {
-            text.push_str(str::from_utf8(bytes).map_err(|_| CookieFault::NotUtf8)?);
-            return Ok(text);
-        }
-    };
-    for character in char::decode_utf16(pairs.iter().copied().map(unit)) {
-        text.push(character.map_err(|_| CookieFault::NotUtf8)?);
-    }
-    Ok(text)
-}
-
 /// Removes one line break from the end.
 pub(super) fn line(text: &str) -> &str {
     text.strip_suffix('\n').map_or(text, |line| line.strip_suffix('\r').unwrap_or(line))

@@ -8,13 +8,13 @@ use data_encoding::HEXLOWER;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-use super::files::{self, Readers};
 use super::grant::Grant;
 use super::time::Timestamp;
 use crate::error::IdentityError;
 use crate::id::{DEFAULT_PORT, NodeName};
-use crate::identity::cookie::decode_text;
+use crate::identity::atomic::{self, Readers};
 use crate::identity::pem::{MAX_REVOCATIONS, PemText};
+use crate::util::text::decode_text;
 
 const HEADER: &str = "distribute revocations 1";
 
@@ -100,7 +100,7 @@ impl Revocations {
         if text.len() as u64 > MAX_REVOCATIONS {
             return Err(IdentityError::FileTooLarge { path: path.as_ref().into(), max: MAX_REVOCATIONS });
         }
-        files::replace(path.as_ref(), &text, Readers::Unchanged)
+        atomic::replace(path.as_ref(), &text, Readers::Unchanged)
     }
 
     pub(crate) fn covers(&self, grant: &Grant) -> bool {
@@ -129,8 +129,8 @@ impl Revocations {
     }
 
     pub(crate) fn parse(bytes: &[u8]) -> Result<Self, String> {
-        let text = decode_text(bytes).ok_or("it is not UTF-8")?;
-        let lines = text.trim_start_matches('\u{feff}').lines().flat_map(|line| line.split('\r'));
+        let text = decode_text(bytes).map_err(|line| format!("it is not UTF-8 in line {line}"))?;
+        let lines = text.lines().flat_map(|line| line.split('\r'));
         let mut lines = (1..).zip(lines.map(str::trim)).filter(|(_, line)| !line.is_empty());
         match lines.next() {
             Some((_, HEADER)) => {}

@@ -4,6 +4,8 @@ use std::fmt;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use serde::{Deserialize, Serialize};
+use time::OffsetDateTime;
+use time::format_description::well_known::Rfc3339;
 
 /// The end of the year 9999, after which RFC 3339 has no times.
 const MAX: u64 = 253_402_300_799_999_999;
@@ -17,15 +19,10 @@ fn micros(duration: Duration) -> u64 {
     duration.as_micros().min(MAX.into()) as u64
 }
 
-/// Parses a UTC time of RFC 3339. On 32 bits, humantime rejects dates after January 2038.
+/// Parses a time of RFC 3339 that is not before 1970.
 pub fn parse_time(text: &str) -> Option<SystemTime> {
-    let (date, time_of_day) = text.split_at_checked("1970-01-01".len())?;
-    let digits: String = date.chars().filter(char::is_ascii_digit).collect();
-    let midnight = yasna::models::GeneralizedTime::parse(format!("{digits}000000Z").as_bytes())?;
-    let seconds = u64::try_from(midnight.datetime().unix_timestamp()).ok()?;
-    let on_first_day = humantime::parse_rfc3339(&format!("1970-01-01{time_of_day}")).ok()?;
-    let time = on_first_day.checked_add(Duration::from_secs(seconds))?;
-    Timestamp::from(time).to_string().starts_with(date).then_some(time)
+    let since = OffsetDateTime::parse(text, &Rfc3339).ok()? - OffsetDateTime::UNIX_EPOCH;
+    UNIX_EPOCH.checked_add(since.try_into().ok()?)
 }
 
 impl Timestamp {

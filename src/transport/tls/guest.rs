@@ -7,7 +7,8 @@
 
 use std::sync::Arc;
 
-use data_encoding::{BASE64, BASE64URL_NOPAD};
+use data_encoding::BASE64URL_NOPAD;
+use pem_rfc7468::LineEnding;
 use rcgen::{ExtendedKeyUsagePurpose, SanType};
 use rustls::pki_types::{CertificateDer, PrivatePkcs8KeyDer, TrustAnchor};
 use rustls::sign::{CertifiedKey, SigningKey};
@@ -27,9 +28,6 @@ use crate::util::random::fill_random;
 
 const GUEST_SCHEME: &str = "distribute-guest:";
 const GATE_SCHEME: &str = "distribute-gate:";
-
-/// Number of bytes in a line of a PEM file.
-const LINE_BYTES: usize = 48;
 
 fn authority(cookie: &Cookie, cluster: &ClusterName) -> Result<Authority, IdentityError> {
     if cookie.needs_stretching() {
@@ -124,17 +122,9 @@ impl GuestKeys {
     pub(crate) fn to_pem(&self) -> String {
         let blocks: [(_, &[u8]); 3] =
             [("PRIVATE KEY", &self.key), ("CERTIFICATE", &self.leaf.key.cert[0]), ("CERTIFICATE", &self.authority)];
-        // Reserved, because growing would leave copies of the key in memory.
-        let mut text = String::with_capacity(blocks.iter().map(|(_, der)| 2 * der.len() + 100).sum());
-        for (label, der) in blocks {
-            text += &format!("-----BEGIN {label}-----\n");
-            for line in der.chunks(LINE_BYTES) {
-                BASE64.encode_append(line, &mut text);
-                text.push('\n');
-            }
-            text += &format!("-----END {label}-----\n");
-        }
-        text
+        let encode = |(label, der)| pem_rfc7468::encode_string(label, LineEnding::LF, der).expect("the label is valid");
+        let blocks = blocks.map(encode).map(Zeroizing::new);
+        blocks.each_ref().map(|block| block.as_str()).concat()
     }
 
     fn roots(&self) -> Roots {

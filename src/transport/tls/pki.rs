@@ -2,7 +2,7 @@
 
 pub(super) mod blocks;
 mod revocations;
-mod x509;
+pub mod x509;
 
 use std::sync::Arc;
 use std::{ptr, slice};
@@ -91,7 +91,7 @@ impl Pki {
 
         let algorithms = crypto().signature_verification_algorithms;
         let revocations = Revocations::read(lists, &authorities, &intermediates, algorithms)?;
-        let is_revoked = revocations.of_authorities(&roots, &authorities);
+        let is_revoked = revocations.of_authorities(&authorities);
         Ok((Self { anchors, authorities, is_revoked, revocations, names: pem.names, algorithms }, chain, key))
     }
 
@@ -234,7 +234,7 @@ impl Pki {
 /// Parses the certificates of a file.
 fn parse(certificates: &[CertificateDer<'_>], max: usize) -> Result<Vec<Certificate>, CertificateFault> {
     let parse = |der: &CertificateDer<'_>| match Certificate::parse(der) {
-        Some(certificate) if certificate.is_version_3 => Ok(certificate),
+        Some(certificate) if certificate.version == 3 => Ok(certificate),
         Some(_) => Err(CertificateFault::Version),
         None => Err(CertificateFault::Malformed),
     };

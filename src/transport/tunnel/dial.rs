@@ -110,9 +110,7 @@ impl Dialler {
     async fn connect_through(&self, proxy: &Proxy, server: &Origin, turn: Turn) -> io::Result<Stream> {
         let stream = self.connect(&proxy.origin, turn).await?;
         let secured = self.secure(stream, &proxy.origin).await;
-        let mut stream = secured.map_err(|error| io::Error::other(describe_tls(&error)))?;
-        proxy.connect(&mut stream, server).await?;
-        Ok(stream)
+        proxy.connect(secured.map_err(|error| io::Error::other(describe_tls(&error)))?, server).await
     }
 
     async fn connect(&self, Origin { host, port, .. }: &Origin, turn: Turn) -> io::Result<Stream> {

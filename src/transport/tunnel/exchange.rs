@@ -1,51 +1,59 @@
-//! Responses of proxies and ingresses. No error contains their text, which may repeat a password.
+//! One HTTP request, after which a stream has another protocol. No error contains a text of the peer, which may repeat a password.
 
+use std::convert::Infallible;
+use std::error::Error;
+use std::future::pending;
 use std::io;
 
-use http::StatusCode;
-use tokio::io::AsyncReadExt;
+use http::{HeaderMap, Method, Request, StatusCode};
+use hyper_util::rt::TokioIo;
 
 use super::tcp::Stream;
 
-/// Maximum size of the heads of a response and its interim responses, in bytes.
+/// Maximum size of the head of a response, in bytes.
 const MAX_SIZE: usize = 64 * 1024;
 const MAX_HEADERS: usize = 124;
 
-pub(super) struct Response {
-    pub(super) status: StatusCode,
-    headers: Vec<(String, String)>,
-    /// Data that has arrived after the head.
-    pub(super) rest: Vec<u8>,
+/// Sends CONNECT or a request for an upgrade. Returns the headers of the response with the stream, or the status of a refusal.
+pub(super) async fn switch(
+    stream: Stream,
+    request: Request<()>,
+) -> io::Result<Result<(HeaderMap, Stream), StatusCode>> {
+    let mut builder = hyper::client::conn::http1::Builder::new();
+    // Some proxies know no other spelling.
+    builder.title_case_headers(true).max_buf_size(MAX_SIZE).max_headers(MAX_HEADERS);
+    let (mut sender, connection) = builder.handshake(TokioIo::new(stream)).await.map_err(failure)?;
+    let exchange = async {
+        let is_connect = request.method() == Method::CONNECT;
+        let mut response = sender.send_request(request.map(|()| String::new())).await?;
+        let status = response.status();
+        let is_accepted = if is_connect { status.is_success() } else { status == StatusCode::SWITCHING_PROTOCOLS };
+        if !is_accepted {
+            return Ok(Err(status));
+        }
+        let stream: Stream = Box::new(TokioIo::new(hyper::upgrade::on(&mut response).await?));
+        Ok(Ok((response.into_parts().0.headers, stream)))
+    };
+    let drive = async {
+        connection.with_upgrades().await?;
+        pending::<hyper::Result<Infallible>>().await
+    };
+    tokio::select! {
+        biased;
+        result = exchange => result.map_err(failure),
+        Err(error) = drive => Err(failure(error)),
+    }
 }
 
-impl Response {
-    /// Reads the head of a response in HTTP/1.0 or 1.1, and skips interim ones (RFC 9110, section 15.2).
-    pub(super) async fn read(stream: &mut Stream) -> io::Result<Self> {
-        let malformed = || io::Error::other("the response is not HTTP");
-        let mut bytes = Vec::with_capacity(MAX_SIZE);
-        let mut start = 0;
-        loop {
-            let mut headers = [httparse::EMPTY_HEADER; MAX_HEADERS];
-            let mut head = httparse::Response::new(&mut headers);
-            if let httparse::Status::Complete(size) = head.parse(&bytes[start..]).map_err(|_| malformed())? {
-                let status = StatusCode::from_u16(head.code.unwrap_or(0)).map_err(|_| malformed())?;
-                start += size;
-                if !status.is_informational() || status == StatusCode::SWITCHING_PROTOCOLS {
-                    let headers =
-                        head.headers.iter().map(|it| (it.name.to_owned(), String::from_utf8_lossy(it.value).into()));
-                    return Ok(Self { status, headers: headers.collect(), rest: bytes[start..].to_vec() });
-                }
-            } else if bytes.len() >= MAX_SIZE {
-                return Err(malformed());
-            } else if stream.read_buf(&mut bytes).await? == 0 {
-                return Err(io::Error::other("the connection was closed without a response"));
-            }
-        }
-    }
-
-    /// Returns the elements of all headers with this name.
-    pub(super) fn list(&self, name: &str) -> impl Iterator<Item = &str> {
-        let headers = self.headers.iter().filter(move |(other, _)| other.eq_ignore_ascii_case(name));
-        headers.flat_map(|(_, value)| value.split(',')).map(str::trim)
+fn failure(error: hyper::Error) -> io::Error {
+    let mut causes = std::iter::successors(Some(&error as &dyn Error), |&cause| cause.source());
+    if let Some(cause) = causes.find_map(|cause| cause.downcast_ref::<io::Error>()) {
+        io::Error::new(cause.kind(), cause.to_string())
+    } else if error.is_incomplete_message() {
+        io::Error::other("the connection was closed without a response")
+    } else if error.is_parse() {
+        io::Error::other("the response is not HTTP")
+    } else {
+        io::Error::other("the peer has sent data or closed the connection before the request")
     }
 }

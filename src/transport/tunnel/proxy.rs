@@ -4,13 +4,14 @@
 
 use std::io;
 
-use http::Uri;
+use http::header::{HOST, PROXY_AUTHORIZATION};
+use http::{Request, Uri};
 use hyper_util::client::proxy::matcher::Matcher;
-use tokio::io::AsyncWriteExt;
 
-use super::response::Response;
+use super::exchange::switch;
 use super::tcp::Stream;
-use super::url::{Credentials, Origin, trimmed};
+use super::url::{Credentials, Origin};
+use crate::util::text::unquoted;
 
 pub(super) struct Proxy {
     pub(super) origin: Origin,
@@ -25,7 +26,7 @@ impl Proxy {
     ) -> Result<Option<Self>, String> {
         let variable = |name: &str| {
             let values = [environment(name), environment(&name.to_lowercase())].into_iter().flatten();
-            values.map(|value| trimmed(&value).to_owned()).find(|value| !value.is_empty())
+            values.map(|value| unquoted(&value).to_owned()).find(|value| !value.is_empty())
         };
         let names: &[&str] = match server.has_tls {
             true => &["HTTPS_PROXY", "ALL_PROXY"],
@@ -57,18 +58,16 @@ impl Proxy {
     }
 
     /// Asks the proxy at the other end of a stream to connect it to a server. The proxy looks up the host.
-    pub(super) async fn connect(&self, stream: &mut Stream, server: &Origin) -> io::Result<()> {
-        let mut request = format!("CONNECT {server} HTTP/1.1\r\nHost: {server}\r\n").into_bytes();
+    pub(super) async fn connect(&self, stream: Stream, server: &Origin) -> io::Result<Stream> {
+        let mut request = Request::connect(server.to_string()).header(HOST, server.to_string());
         if let Some(credentials) = &self.credentials {
-            request.extend([b"Proxy-Authorization: ", credentials.header().as_bytes(), b"\r\n"].concat());
+            request = request.header(PROXY_AUTHORIZATION, credentials.header());
         }
-        request.extend(b"\r\n");
-        stream.write_all(&request).await?;
-        stream.flush().await?;
-        // No data follows the head, because the server waits for the first request.
-        let status = Response::read(stream).await?.status;
+        let status = match switch(stream, request.body(()).map_err(io::Error::other)?).await? {
+            Ok((_, stream)) => return Ok(stream),
+            Err(status) => status,
+        };
         let hint = match status.as_u16() {
-            200..300 => return Ok(()),
             401 | 407 if self.credentials.is_some() => "; it rejects the password, or needs another method than Basic",
             401 | 407 => "; add `user:password@` to its URL",
             403 => "; it may allow only wss:// on port 443",
@@ -91,7 +90,7 @@ fn plain_exceptions(list: &str, port: u16) -> String {
 
 #[cfg(test)]
 mod tests {
-    use tokio::io::AsyncReadExt;
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
     use super::*;
     use crate::transport::tunnel::url::TunnelUrl;
@@ -145,18 +144,24 @@ mod tests {
             ("HTTP/1.0 200 Connected\n\n", None),
             ("HTTP/1.1 407 dTpwQA==\r\n\r\n", Some("HTTP status 407 Proxy Authentication Required; it rejects")),
             ("HTTP/1.1 100 Continue\r\n\r\nHTTP/1.1 200 OK\r\n\r\n", None),
+            ("HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: 0\r\n\r\n", None),
+            ("HTTP/1.1 502 Bad Gateway\r\nContent-Length: 9\r\n\r\n", Some("HTTP status 502")),
             ("SSH-2.0\r\n", Some("the response is not HTTP")),
+            ("HTTP/1.1 200", Some("the connection was closed without a response")),
         ] {
             let (near, mut far) = tokio::io::duplex(1024);
-            far.write_all(response.as_bytes()).await.unwrap();
-            let result = proxy.connect(&mut (Box::new(near) as Stream), &server).await;
-            match error {
-                Some(start) => assert!(result.unwrap_err().to_string().starts_with(start), "{response}"),
-                None => result.unwrap(),
+            let serve = async move {
+                let mut request = vec![0; expected.len()];
+                far.read_exact(&mut request).await.unwrap();
+                assert_eq!(request, expected.as_bytes());
+                far.write_all(response.as_bytes()).await.unwrap();
+            };
+            let (result, ()) = tokio::join!(proxy.connect(Box::new(near), &server), serve);
+            match (result.map(drop), error) {
+                (Ok(()), None) => {}
+                (Err(error), Some(start)) if error.to_string().starts_with(start) => {}
+                (result, _) => panic!("{response}: {result:?}"),
             }
-            let mut request = String::new();
-            far.read_to_string(&mut request).await.unwrap();
-            assert_eq!(request, expected);
         }
     }
 }

@@ -3,7 +3,9 @@
 use std::fmt;
 use std::net::IpAddr;
 
-use http::Uri;
+use http::{HeaderValue, Uri};
+
+use crate::util::text::unquoted;
 
 /// Host and port of a URL.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -42,11 +44,6 @@ impl fmt::Display for Origin {
     }
 }
 
-/// Removes the byte order mark, white space or quotes that a setting from a file may have.
-pub(super) fn trimmed(text: &str) -> &str {
-    text.trim_matches(|c: char| c.is_whitespace() || matches!(c, '\u{feff}' | '"' | '\''))
-}
-
 /// User and password for Basic authentication (RFC 7617). They have no `Debug`, so that they reach no log.
 #[derive(Clone)]
 pub(super) struct Credentials(Vec<u8>);
@@ -67,8 +64,8 @@ impl Credentials {
     }
 
     /// Returns the value of an HTTP header.
-    pub(super) fn header(&self) -> String {
-        format!("Basic {}", data_encoding::BASE64.encode(&self.0))
+    pub(super) fn header(&self) -> HeaderValue {
+        format!("Basic {}", data_encoding::BASE64.encode(&self.0)).try_into().expect("base64 is ASCII")
     }
 }
 
@@ -83,7 +80,7 @@ pub(crate) struct TunnelUrl {
 impl TunnelUrl {
     /// The error does not repeat the text, which may contain a password.
     pub(crate) fn parse(text: &str) -> Result<Self, &'static str> {
-        let (scheme, rest) = trimmed(text).split_once("://").unwrap_or_default();
+        let (scheme, rest) = unquoted(text).split_once("://").unwrap_or_default();
         let scheme = scheme.to_ascii_lowercase();
         if scheme != "ws" && scheme != "wss" {
             return Err("it must begin with ws:// or wss://");

@@ -52,7 +52,7 @@ fn error_names_the_file_and_the_line() {
         let error = error_of(format!("# A node\r\nDISTRIBUTE_NODE_NAME=a@h\r\n{line}\r\n"));
         assert!(error.starts_with(expected), "{line}: {error}");
     }
-    assert_eq!(error_of(b"\xff\x00\x80"), "node file FILE: it is not UTF-8");
+    assert_eq!(error_of(b"\xff\x00\x80"), "node file FILE: it is not UTF-8 in line 1");
 }
 
 #[test]

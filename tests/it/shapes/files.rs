@@ -120,7 +120,8 @@ fn file_is_read_as_editors_save_it() {
         stored.replace('\n', " \n\n").replace("  ", "\t"),
         stored.trim_end().to_owned(),
     ];
-    for variant in variants {
+    let wide = variants[1].encode_utf16().flat_map(u16::to_le_bytes).collect();
+    for variant in variants.map(String::into_bytes).into_iter().chain([wide]) {
         assert_eq!(checked(&old_build(), variant), Ok(()));
     }
 }

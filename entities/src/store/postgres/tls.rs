@@ -5,25 +5,19 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use distribute::__companion::x509::{Certificate, common_name};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
 use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls13_signature_with_raw_key};
-use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, SignatureVerificationAlgorithm, UnixTime};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
 use tokio_postgres::config::SslMode;
 use tokio_postgres_rustls::MakeRustlsConnect;
-use x509_cert::Version;
-use x509_cert::der::asn1::Any;
-use x509_cert::der::oid::db::rfc4519::COMMON_NAME;
-use x509_cert::der::{Decode, Encode};
-use x509_cert::ext::pkix::name::GeneralName;
-use x509_cert::ext::pkix::{BasicConstraints, NameConstraints, SubjectAltName};
 
 use super::OTHER_MODES;
-use super::tls_files::{Certificate, Paths, Revocations, read_pem};
+use super::tls_files::{Paths, Revocations, read_blocks};
 use super::url::Extras;
 
 const MODES: &str = "disable, allow, prefer, require, verify-ca or verify-full";
@@ -49,8 +43,9 @@ impl Tls {
         };
         let provider = distribute::__companion::crypto();
         let paths = Paths::of(extras);
+        let checks_issuer = name == "verify-full" || (name != "disable" && paths.root.is_some());
         let revocations = match paths.revocations.as_deref().map(Revocations::read) {
-            Some(Err(reason)) if extras.revocation_file.is_some() => return Err(reason),
+            Some(Err(reason)) if extras.revocation_file.is_some() || checks_issuer => return Err(reason),
             read => read.and_then(Result::ok).unwrap_or_default(),
         };
         let has_rejected = Arc::<AtomicBool>::default();
@@ -86,16 +81,17 @@ fn read_identity(paths: &Paths) -> Result<CertifiedKey, String> {
     let (Some(chain), Some(path)) = (&paths.certificate, &paths.key) else {
         return Err("`sslcert` and `sslkey` need each other".to_owned());
     };
-    let key = PrivateKeyDer::from_pem_slice(&read_pem(path)?);
+    let keys = read_blocks(path)?.keys;
     let path = path.display();
-    let key = key.map_err(|_| format!("{path}: no unencrypted private key in PEM format"))?;
+    let key = keys.first().and_then(|key| PrivateKeyDer::try_from(&key[..]).ok());
+    let key = key.ok_or_else(|| format!("{path}: no unencrypted private key in PEM format"))?.clone_key();
     let key = distribute::__companion::crypto().key_provider.load_private_key(key);
     Ok(CertifiedKey::new(read_certificates(chain)?, key.map_err(|error| format!("{path}: {error}"))?))
 }
 
 fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
-    let read: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&read_pem(path)?).collect();
-    read.ok().filter(|all| !all.is_empty()).ok_or_else(|| format!("{}: no certificates in PEM format", path.display()))
+    let read = Some(read_blocks(path)?.certificates);
+    read.filter(|all| !all.is_empty()).ok_or_else(|| format!("{}: no certificates in PEM format", path.display()))
 }
 
 #[derive(Debug)]
@@ -156,8 +152,7 @@ impl Roots {
     /// Adds the issuers that only the file has to the chain of a server.
     fn complete(&self, mut chain: Vec<Certificate>) -> Vec<Certificate> {
         let is_missing = |root: &Certificate, chain: &[Certificate]| {
-            !chain.contains(root)
-                && chain.iter().any(|link| link.tbs_certificate().issuer() == root.tbs_certificate().subject())
+            !chain.contains(root) && chain.iter().any(|link| link.issuer == root.subject)
         };
         while let Some(issuer) = self.private.iter().find(|root| is_missing(root, &chain)) {
             chain.push(issuer.clone());
@@ -171,9 +166,9 @@ fn without_revoked(mut roots: Vec<CertificateDer<'static>>, revocations: &Revoca
     if revocations.is_empty() {
         return roots;
     }
-    let algorithms = distribute::__companion::crypto().signature_verification_algorithms.all;
+    let algorithms = distribute::__companion::crypto().signature_verification_algorithms;
     let has_issuer_in = |root: &Certificate, issuers: &[Certificate]| {
-        issuers.iter().any(|issuer| is_signed_by(root, issuer, algorithms))
+        issuers.iter().any(|issuer| root.is_signed_by(issuer, &algorithms))
     };
     let parsed = roots.iter().filter_map(|der| parse(der).ok());
     let (mut revoked, mut valid): (Vec<_>, Vec<_>) = parsed.partition(|root| revocations.contains(root));
@@ -204,25 +199,24 @@ impl Verifier {
         now: UnixTime,
     ) -> bool {
         let has_issued = |issuer: &Certificate, issued: &Certificate, depth| {
-            may_issue(issuer, depth, now) && is_signed_by(issued, issuer, self.algorithms.all)
+            may_issue(issuer, depth, now) && issued.is_signed_by(issuer, &self.algorithms)
         };
         let is_from_root =
             |issued: &Certificate, depth| roots.private.iter().any(|root| has_issued(root, issued, depth));
         // Only a root may be a CA without saying so.
         let intermediate = intermediates.first().filter(|der| is_unconstrained(der)).and_then(|der| parse(der).ok());
-        let intermediate = intermediate.filter(|it| it.tbs_certificate().version() == Version::V3);
-        certificate.tbs_certificate().version() == Version::V1
+        let intermediate = intermediate.filter(|it| it.version == 3);
+        certificate.version == 1
             && (is_from_root(certificate, 0)
                 || intermediate.is_some_and(|it| has_issued(&it, certificate, 0) && is_from_root(&it, 1)))
     }
 }
 
 /// Returns whether a certificate is that of a valid CA, which may have `depth` further CAs below it.
-fn may_issue(certificate: &Certificate, depth: u8, now: UnixTime) -> bool {
-    let content = certificate.tbs_certificate();
-    let is_ca = match content.get_extension::<BasicConstraints>() {
-        Ok(Some((_, constraints))) => constraints.ca && constraints.path_len_constraint.is_none_or(|max| depth <= max),
-        _ => content.version() == Version::V1 && content.subject() == content.issuer(),
+fn may_issue(certificate: &Certificate, depth: u64, now: UnixTime) -> bool {
+    let is_ca = match certificate.version {
+        1 => certificate.subject == certificate.issuer,
+        _ => certificate.is_authority && certificate.max_depth.is_none_or(|max| depth <= max),
     };
     is_ca && check_validity(certificate, now).is_ok()
 }
@@ -240,7 +234,7 @@ impl ServerCertVerifier for Verifier {
         let certificate = parse(der)?;
         if roots.private.contains(&certificate) || self.is_trusted_version_1(&certificate, intermediates, roots, now) {
             check_validity(&certificate, now)?;
-        } else if certificate.tbs_certificate().version() == Version::V1 {
+        } else if certificate.version == 1 {
             return Err(CertificateError::UnknownIssuer.into());
         } else {
             let parsed = ParsedCertificate::try_from(der)?;
@@ -272,8 +266,9 @@ impl ServerCertVerifier for Verifier {
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
         let certificate = parse(der)?;
-        let mut of_scheme = self.algorithms.mapping.iter().filter(|(scheme, _)| *scheme == signed.scheme);
-        if !of_scheme.any(|(_, algorithms)| has_signed(&certificate, algorithms, message, signed.signature())) {
+        let of_scheme = self.algorithms.mapping.iter().filter(|(scheme, _)| *scheme == signed.scheme);
+        let mut algorithms = of_scheme.flat_map(|(_, algorithms)| *algorithms);
+        if !algorithms.any(|algorithm| certificate.has_signed(*algorithm, message, signed.signature())) {
             return Err(CertificateError::BadSignature.into());
         }
         Ok(HandshakeSignatureValid::assertion())
@@ -285,9 +280,7 @@ impl ServerCertVerifier for Verifier {
         der: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        let key = parse(der)?.tbs_certificate().subject_public_key_info().to_der();
-        let key = key.map_err(|_| CertificateError::BadEncoding)?;
-        verify_tls13_signature_with_raw_key(message, &key.into(), signed, &self.algorithms)
+        verify_tls13_signature_with_raw_key(message, &parse(der)?.key.into(), signed, &self.algorithms)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
@@ -296,64 +289,38 @@ impl ServerCertVerifier for Verifier {
 }
 
 fn parse(der: &[u8]) -> Result<Certificate, CertificateError> {
-    Certificate::from_der(der).map_err(|_| CertificateError::BadEncoding)
-}
-
-fn is_signed_by(
-    issued: &Certificate,
-    issuer: &Certificate,
-    algorithms: &[&dyn SignatureVerificationAlgorithm],
-) -> bool {
-    let signed = issued.tbs_certificate().to_der();
-    signed.is_ok_and(|signed| has_signed(issuer, algorithms, &signed, issued.signature().raw_bytes()))
-}
-
-fn has_signed(
-    signer: &Certificate,
-    algorithms: &[&dyn SignatureVerificationAlgorithm],
-    message: &[u8],
-    signature: &[u8],
-) -> bool {
-    let key = signer.tbs_certificate().subject_public_key_info();
-    let Ok(key_type) = Any::encode_from(&key.algorithm) else { return false };
-    let mut for_key = algorithms.iter().filter(|algorithm| *algorithm.public_key_alg_id() == *key_type.value());
-    for_key.any(|algorithm| algorithm.verify_signature(key.subject_public_key.raw_bytes(), message, signature).is_ok())
+    Certificate::parse(der).ok_or(CertificateError::BadEncoding)
 }
 
 fn check_validity(certificate: &Certificate, now: UnixTime) -> Result<(), CertificateError> {
-    let validity = certificate.tbs_certificate().validity();
-    if now.as_secs() < validity.not_before.to_unix_duration().as_secs() {
+    if now < certificate.validity.not_before {
         return Err(CertificateError::NotValidYet);
     }
-    if now.as_secs() > validity.not_after.to_unix_duration().as_secs() {
+    if now > certificate.validity.not_after {
         return Err(CertificateError::Expired);
     }
     Ok(())
 }
 
 fn is_unconstrained(der: &CertificateDer<'_>) -> bool {
-    parse(der).is_ok_and(|certificate| certificate.tbs_certificate().get_extension::<NameConstraints>() == Ok(None))
+    parse(der).is_ok_and(|certificate| !certificate.has_name_constraints)
 }
 
 /// Returns whether a certificate has no alternative name of the same type as this one.
 fn lacks_names_like(certificate: &Certificate, name: &ServerName<'_>) -> bool {
-    let is_like = |listed: &GeneralName| match name {
-        ServerName::IpAddress(_) => matches!(listed, GeneralName::IpAddress(_)),
-        _ => matches!(listed, GeneralName::DnsName(_)),
-    };
-    let names = certificate.tbs_certificate().get_extension::<SubjectAltName>();
-    names.is_ok_and(|names| names.is_none_or(|(_, names)| !names.0.iter().any(is_like)))
+    match name {
+        ServerName::IpAddress(_) => !certificate.has_ip_address,
+        _ => !certificate.has_dns_name,
+    }
 }
 
 fn has_common_name(certificate: &Certificate, name: &ServerName<'_>) -> bool {
-    let mut attributes = certificate.tbs_certificate().subject().iter();
-    let Some(common) = attributes.find(|attribute| attribute.oid == COMMON_NAME) else { return false };
-    let common = common.value.value();
-    match (common.strip_prefix(b"*."), name) {
+    let Some(common) = common_name(&certificate.subject) else { return false };
+    match (common.strip_prefix("*."), name) {
         (Some(domain), ServerName::DnsName(name)) => {
-            name.as_ref().split_once('.').is_some_and(|(_, parent)| domain.eq_ignore_ascii_case(parent.as_bytes()))
+            name.as_ref().split_once('.').is_some_and(|(_, parent)| domain.eq_ignore_ascii_case(parent))
         }
-        _ => common.eq_ignore_ascii_case(name.to_str().as_bytes()),
+        _ => common.eq_ignore_ascii_case(&name.to_str()),
     }
 }
 
@@ -361,14 +328,37 @@ fn has_common_name(certificate: &Certificate, name: &ServerName<'_>) -> bool {
 mod tests {
     use super::*;
 
-    /// A signature is checked against these bytes, also if a year before 2050 has four digits.
-    #[test]
-    fn certificate_is_encoded_as_it_was_read() {
+    fn authority(year: i32) -> String {
         let mut params = rcgen::CertificateParams::default();
-        params.not_after = rcgen::date_time_ymd(2050, 1, 1);
-        let mut der = params.self_signed(&rcgen::KeyPair::generate().unwrap()).unwrap().der().to_vec();
-        let date = der.array_windows().position(|bytes| bytes == b"20500101").unwrap();
-        der[date..][..4].copy_from_slice(b"2049");
-        assert_eq!(parse(&der).unwrap().to_der().unwrap(), der);
+        params.not_before = rcgen::date_time_ymd(year, 1, 1);
+        params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
+        kit::ca::pem("CERTIFICATE", params.self_signed(&rcgen::KeyPair::generate().unwrap()).unwrap().der())
+    }
+
+    fn roots(bytes: &[u8]) -> Result<Vec<Certificate>, String> {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, bytes).unwrap();
+        Ok(Roots::of_file(file.path(), &Revocations::default())?.private)
+    }
+
+    /// Go writes the year 1 if a program sets no date.
+    #[test]
+    fn roots_are_read_as_people_save_them() {
+        let text = authority(2020) + &authority(1);
+        let clean = roots(text.as_bytes()).unwrap();
+        assert_eq!(clean.len(), 2);
+        let windows = format!("\u{feff}Our roots\r\n{}", text.replace('\n', "\r\n"));
+        let wide: Vec<_> = windows.encode_utf16().flat_map(u16::to_le_bytes).collect();
+        for bytes in [windows.into(), wide, text.replace('\n', " ").into()] {
+            assert_eq!(roots(&bytes).unwrap(), clean);
+        }
+        assert!(roots(&text.as_bytes()[1..]).unwrap_err().contains("line 1: the BEGIN line"));
+    }
+
+    #[test]
+    fn damaged_list_is_an_error() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, "----BEGIN X509 CRL-----\nAAAA\n-----END X509 CRL-----\n").unwrap();
+        assert!(Revocations::read(file.path()).unwrap_err().contains("line 1: the BEGIN line"));
     }
 }

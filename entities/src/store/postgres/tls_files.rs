@@ -3,19 +3,12 @@
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use distribute::__companion::{MAX_REVOCATIONS, read_file};
-use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateRevocationListDer, UnixTime};
-use x509_cert::certificate::{CertificateInner, Raw};
-use x509_cert::der::asn1::Any;
-use x509_cert::der::{Decode, Encode, Tag, Tagged};
-use x509_cert::time::Time;
+use distribute::__companion::Blocks;
+use distribute::__companion::x509::{self, Certificate, ListHeader};
+use rustls::pki_types::UnixTime;
 
 use super::url::Extras;
 use crate::TARGET;
-
-/// The default profile rewrites some dates when it encodes a certificate, so that its signature no longer matches.
-pub(super) type Certificate = CertificateInner<Raw>;
 
 pub(super) struct Paths {
     pub(super) root: Option<PathBuf>,
@@ -44,11 +37,8 @@ impl Paths {
     }
 }
 
-/// Returns the text without a byte order mark, and without the spaces around its lines.
-pub(super) fn read_pem(path: &Path) -> Result<Vec<u8>, String> {
-    let bytes = read_file(path, MAX_REVOCATIONS).map_err(|error| format!("{}: {error}", path.display()))?.bytes;
-    let text = String::from_utf8_lossy(&bytes).replace('\u{feff}', "");
-    Ok(text.lines().map(str::trim).collect::<Vec<_>>().join("\n").into())
+pub(super) fn read_blocks(path: &Path) -> Result<Blocks, String> {
+    Blocks::load(path).map_err(|error| format!("{}: {error}", path.display()))
 }
 
 /// The lists of a file, which is as trusted as that of the roots.
@@ -60,22 +50,22 @@ pub(super) struct Revocations {
 
 #[derive(Debug)]
 struct List {
-    issuer: Any,
-    next_update: Option<Time>,
-    serials: Vec<Any>,
+    header: ListHeader,
+    serials: Vec<Vec<u8>>,
 }
 
 impl List {
     fn is_expired(&self, now: UnixTime) -> bool {
-        self.next_update.is_some_and(|time| time.to_unix_duration().as_secs() < now.as_secs())
+        self.header.next_update.is_some_and(|time| time < now)
     }
 }
 
 impl Revocations {
     pub(super) fn read(path: &Path) -> Result<Self, String> {
-        let text = read_pem(path)?;
-        let lists: Option<Vec<_>> =
-            CertificateRevocationListDer::pem_slice_iter(&text).map(|der| parse_list(&der.ok()?)).collect();
+        // webpki rejects version 1, which `openssl ca` writes.
+        let parse =
+            |der: &Vec<u8>| Some(List { header: ListHeader::parse(der)?, serials: x509::revoked_serials(der)? });
+        let lists: Option<Vec<_>> = read_blocks(path)?.revocations.iter().map(parse).collect();
         let lists = lists.filter(|lists| !lists.is_empty());
         let lists = lists.ok_or_else(|| format!("{}: no revocation list in PEM format", path.display()))?;
         Ok(Self { lists, has_warned: AtomicBool::new(false) })
@@ -86,13 +76,11 @@ impl Revocations {
     }
 
     fn lists_for(&self, certificate: &Certificate) -> impl Iterator<Item = &List> {
-        let issuer = Any::encode_from(certificate.tbs_certificate().issuer());
-        self.lists.iter().filter(move |list| issuer.as_ref() == Ok(&list.issuer))
+        self.lists.iter().filter(|list| list.header.issuer == certificate.issuer)
     }
 
     pub(super) fn contains(&self, certificate: &Certificate) -> bool {
-        let number = certificate.tbs_certificate().serial_number().as_bytes();
-        self.lists_for(certificate).flat_map(|list| &list.serials).any(|serial| serial.value() == number)
+        self.lists_for(certificate).any(|list| list.serials.contains(&certificate.serial))
     }
 
     /// Warns once if an issuer in a chain has no current list. libpq rejects such a chain.
@@ -102,21 +90,9 @@ impl Revocations {
             && !self.is_empty()
             && !self.has_warned.swap(true, Ordering::Relaxed)
         {
-            let issuer = link.tbs_certificate().issuer();
+            let issuer = x509::common_name(&link.issuer);
             let reason = if self.lists_for(link).next().is_some() { "expired" } else { "missing" };
-            tracing::warn!(target: TARGET, issuer = issuer.to_string(), reason, "no current revocation list");
+            tracing::warn!(target: TARGET, issuer, reason, "no current revocation list");
         }
     }
-}
-
-/// Reads a `CertificateList` (RFC 5280, 5.1). webpki and x509-cert reject version 1, which `openssl ca` writes.
-fn parse_list(der: &[u8]) -> Option<List> {
-    let fields: Vec<Any> = Vec::<Any>::from_der(der).ok()?.first()?.decode_as().ok()?;
-    let next_update = fields.iter().filter_map(|field| Time::from_der(&field.to_der().ok()?).ok()).nth(1);
-    // The algorithm, the issuer and the entries.
-    let mut sequences = fields.into_iter().filter(|field| field.tag() == Tag::Sequence);
-    let issuer = sequences.nth(1)?;
-    let entries: Vec<Vec<Any>> = sequences.next().map_or(Ok(Vec::new()), |entries| entries.decode_as()).ok()?;
-    let serials = entries.into_iter().filter_map(|entry| entry.into_iter().next()).collect();
-    Some(List { issuer, next_update, serials })
 }

@@ -2,6 +2,7 @@
 
 use std::net::IpAddr;
 
+use distribute::__companion::unquoted;
 use percent_encoding::percent_decode_str;
 use tokio_postgres::Config;
 use tokio_postgres::config::Host;
@@ -55,12 +56,6 @@ fn is_on_this_machine(config: &Config) -> bool {
         [] => config.get_hosts().iter().all(is_local),
         addresses => addresses.iter().all(is_loopback),
     }
-}
-
-fn unquoted(text: &str) -> &str {
-    let text = text.trim_start_matches('\u{feff}').trim();
-    let inner = ['"', '\''].into_iter().find_map(|quote| text.strip_prefix(quote)?.strip_suffix(quote));
-    inner.unwrap_or(text).trim()
 }
 
 impl Extras {

@@ -5,6 +5,7 @@ use std::fmt;
 use crate::codec::shape::Shape;
 use crate::codec::shape::escape::escaped;
 use crate::codec::shape::text::{InvalidLine, Line, lines};
+use crate::util::text::decode_text;
 use crate::wire::Schema;
 
 /// Number of the format that this version writes and reads.
@@ -59,11 +60,9 @@ pub(super) struct Entry {
 }
 
 pub(super) fn read(file: &[u8]) -> Result<Vec<Entry>, InvalidLine> {
-    let text = std::str::from_utf8(file).map_err(|error| InvalidLine {
-        number: 1 + file[..error.valid_up_to()].iter().filter(|byte| **byte == b'\n').count(),
-        reason: "the file is not in UTF-8".to_owned(),
-    })?;
-    let lines = lines(text);
+    let text =
+        decode_text(file).map_err(|number| InvalidLine { number, reason: "the file is not in UTF-8".to_owned() })?;
+    let lines = lines(&text);
     let Some((first, rest)) = lines.split_first().filter(|(first, _)| first.kind == "shapes") else {
         let number = lines.first().map_or(1, |line| line.number);
         return Err(InvalidLine { number, reason: format!("expected `shapes format={FORMAT}`") });

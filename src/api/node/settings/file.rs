@@ -6,11 +6,11 @@ use std::path::Path;
 use std::sync::Arc;
 
 use super::names::{PREFIX, Setting, TOOL_VARIABLES, is_printable};
-use super::values::{Origin, Value, trim};
+use super::values::{Origin, Value};
 use crate::error::SettingsError;
 use crate::event_log::target;
-use crate::identity::{contains_generated, decode_text, files};
-use crate::util::text::shell_word;
+use crate::identity::{contains_generated, files};
+use crate::util::text::{decode_text, shell_word, trim};
 
 /// Maximum size of a node file, in bytes.
 pub const MAX_NODE_FILE: u64 = 1 << 20;
@@ -32,7 +32,7 @@ impl NodeFile {
                 ErrorKind::FileTooLarge => failed(error.to_string()),
                 _ => unreadable(error),
             })?;
-        let text = decode_text(&bytes).ok_or_else(|| failed("it is not UTF-8".to_owned()))?;
+        let text = decode_text(&bytes).map_err(|line| failed(format!("it is not UTF-8 in line {line}")))?;
         let values = parse(&absolute, &text)?;
         Ok(Self { path: absolute, values, exposed_mode })
     }

@@ -9,13 +9,14 @@ use tokio::time::Instant;
 
 use super::{Setting, Settings};
 use crate::api::node::extension::Stall;
-use crate::api::node::watch::{Watched, describe, fault_of_mount, warn_if_mounted, watch};
+use crate::api::node::watch::{Watched, fault_of_mount, warn_if_mounted, watch};
 use crate::error::IdentityError;
 use crate::event_log::target;
 use crate::identity::{MAX_REVOCATIONS, Pem, PemText, files};
 use crate::shared::Shared;
 use crate::transport::tls::{Tls, lost_lists};
 use crate::util::tasks::spawn_boxed;
+use crate::util::text::explain;
 
 /// Time after which unchanged files that have failed are tried again. A certificate may not have been valid yet.
 const RETRY_INTERVAL: Duration = Duration::from_secs(30);
@@ -116,7 +117,7 @@ impl Files {
         let before = tls.pem();
         let applied = match &mut self.of_settings {
             Some(of_settings) => of_settings.read_and_apply(tls),
-            None => apply_lists(tls).map_err(|error| describe(&error)),
+            None => apply_lists(tls).map_err(|error| explain(&error)),
         };
         self.failure = applied.err().map(|reason| (reason, now + RETRY_INTERVAL));
         before.zip(tls.pem()).is_some_and(|(before, after)| !after.has_same_texts(&before))
@@ -157,7 +158,7 @@ impl OfSettings {
     fn apply(&mut self, tls: &Tls, mut pem: Pem, lists: Vec<PemText>) -> Result<(), String> {
         pem.names = self.applied.names;
         pem.revocations = lists;
-        change(&self.applied, &mut pem, |pem| tls.reload(pem)).map_err(|error| describe(&error))?;
+        change(&self.applied, &mut pem, |pem| tls.reload(pem)).map_err(|error| explain(&error))?;
         self.applied = pem;
         Ok(())
     }

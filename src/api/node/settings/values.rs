@@ -14,6 +14,7 @@ use crate::config::Config;
 use crate::error::SettingsError;
 use crate::id::{ClusterName, DEFAULT_PORT, HostName, NO_PORT, NodeName, is_dialable};
 use crate::identity::contains_generated;
+use crate::util::text::{parse_flag, unquoted};
 
 const NOT_DIALABLE: &str = "other nodes cannot dial this address";
 
@@ -50,9 +51,7 @@ impl Value {
             Ok(text) => Zeroizing::new(text),
             Err(other) => return Some(Self { setting, origin: Origin::Variable, content: Content::Other(other) }),
         };
-        let trimmed = trim(&text);
-        let unquoted = ['"', '\''].into_iter().find_map(|quote| trimmed.strip_prefix(quote)?.strip_suffix(quote));
-        let plain = unquoted.unwrap_or(trimmed);
+        let plain = unquoted(&text);
         // `Cookie::from_env` takes quotes as a part of a passphrase, and the same variable must give the same secret.
         let is_verbatim = setting == Setting::Cookie && !plain.is_empty();
         Self::new(setting, Origin::Variable, if is_verbatim { &text } else { plain })
@@ -102,10 +101,6 @@ impl Value {
     }
 }
 
-pub(super) fn trim(text: &str) -> &str {
-    text.trim_matches(|c: char| c.is_whitespace() || c == '\u{feff}')
-}
-
 /// The words of [`Setting::Role`]. A member has none of them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Roles {
@@ -137,16 +132,12 @@ impl Settings {
         let Some(value) = self.get(setting) else { return Ok(Vec::new()) };
         let items = value.public_text()?.split(|c: char| c == ',' || c.is_whitespace()).filter(|item| !item.is_empty());
         let parse = |(item, number)| parse(item).map_err(|error| value.invalid(format_args!("item {number}: {error}")));
-        items.zip(1..).map(parse).collect()
+        items.map(unquoted).zip(1..).map(parse).collect()
     }
 
-    /// Accepts the same words as the options of the tool.
+    /// Returns the value of a setting that is true or false.
     pub fn flag(&self, setting: Setting) -> Result<Option<bool>, SettingsError> {
-        self.parse(setting, |text| match &*text.to_ascii_lowercase() {
-            "true" | "t" | "yes" | "y" | "on" | "1" => Ok(true),
-            "false" | "f" | "no" | "n" | "off" | "0" => Ok(false),
-            _ => Err("expected `true` or `false`"),
-        })
+        self.parse(setting, |text| parse_flag(text).ok_or("expected `true` or `false`"))
     }
 
     /// Returns whether the node finds the host of its name when it starts.

@@ -3,13 +3,16 @@
 //! The PEM parser of rustls skips every line that it does not recognise, such as a BEGIN line after a byte order mark,
 //! and with it a whole revocation list. Here, each block is either returned or causes an error.
 
+use std::path::Path;
+use std::{fmt, io};
+
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
 use zeroize::Zeroizing;
 
 use super::x509;
 use crate::error::IdentityError;
-use crate::identity::{CertificateFault, PemText};
+use crate::identity::{CertificateFault, MAX_REVOCATIONS, PemText, files};
 
 const BEGIN: &str = "-----BEGIN ";
 const END: &str = "-----END ";
@@ -17,11 +20,19 @@ const DASHES: &str = "-----";
 
 /// Contents of a file, in DER and in their order.
 #[derive(Default)]
-pub(in crate::transport::tls) struct Blocks {
-    pub(in crate::transport::tls) certificates: Vec<CertificateDer<'static>>,
-    pub(in crate::transport::tls) revocations: Vec<Vec<u8>>,
-    pub(in crate::transport::tls) keys: Vec<Zeroizing<Vec<u8>>>,
-    pub(in crate::transport::tls) has_encrypted_key: bool,
+#[allow(missing_docs, reason = "it is hidden")]
+pub struct Blocks {
+    pub certificates: Vec<CertificateDer<'static>>,
+    pub revocations: Vec<Vec<u8>>,
+    pub keys: Vec<Zeroizing<Vec<u8>>>,
+    pub(super) has_encrypted_key: bool,
+}
+
+/// Hides the keys.
+impl fmt::Debug for Blocks {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Blocks").finish_non_exhaustive()
+    }
 }
 
 /// A PEM block whose END line has not been read yet.
@@ -33,12 +44,20 @@ struct OpenBlock<'a> {
 
 impl Blocks {
     pub(in crate::transport::tls) fn read(source: &PemText) -> Result<Self, IdentityError> {
+        Self::parse(source.bytes()).map_err(|fault| source.invalid(fault))
+    }
+
+    /// Reads a file. The error does not name it.
+    pub fn load(path: &Path) -> io::Result<Self> {
+        Self::parse(&files::read(path, MAX_REVOCATIONS)?.bytes).map_err(io::Error::other)
+    }
+
+    fn parse(bytes: &[u8]) -> Result<Self, CertificateFault> {
         let mut blocks = Self::default();
-        let bytes = source.bytes();
         // A DER sequence starts with the character `0`, but soon has a tag that is no character of a text.
         let is_der = bytes.first() == Some(&0x30) && bytes.iter().take(8).any(|byte| matches!(byte, 2 | 0x81..=0x83));
         let read = if is_der { blocks.read_der(bytes) } else { blocks.read_pem(bytes) };
-        read.map(|()| blocks).map_err(|fault| source.invalid(fault))
+        read.map(|()| blocks)
     }
 
     fn read_der(&mut self, mut rest: &[u8]) -> Result<(), CertificateFault> {
@@ -46,7 +65,7 @@ impl Blocks {
             let der = x509::split_off_sequence(&mut rest).ok_or(CertificateFault::NotDer)?;
             if PrivateKeyDer::try_from(der).is_ok() {
                 self.keys.push(Zeroizing::new(der.to_vec()));
-            } else if x509::is_revocation_list(der) {
+            } else if x509::ListHeader::parse(der).is_some() {
                 self.revocations.push(der.to_vec());
             } else if x509::Certificate::parse(der).is_some() {
                 self.certificates.push(der.to_vec().into());

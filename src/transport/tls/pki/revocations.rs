@@ -6,12 +6,11 @@
 use std::collections::HashSet;
 
 use rustls::crypto::WebPkiSupportedAlgorithms;
-use rustls::pki_types::CertificateDer;
 use sha2::{Digest, Sha256};
 use webpki::{BorrowedCertRevocationList, CertRevocationList, OwnedCertRevocationList, RevocationReason};
 
 use super::blocks::Blocks;
-use super::x509::{self, Certificate, ListHeader, Signed};
+use super::x509::{Certificate, ListHeader, Signed};
 use crate::error::IdentityError;
 use crate::identity::{CertificateFault, Pem, PemText};
 
@@ -29,9 +28,9 @@ struct List {
 
 enum Signer {
     /// A trusted authority, or an intermediate one of this node.
-    Known(Certificate),
+    Known(Box<Certificate>),
     /// Perhaps an intermediate authority of a peer. The signature of this list, in DER, is verified with each chain.
-    Unknown(Vec<u8>),
+    Unknown(Signed),
 }
 
 impl Revocations {
@@ -46,7 +45,7 @@ impl Revocations {
         let mut lists = Vec::new();
         let mut unknown = Vec::new();
         for (source, der) in sources {
-            let list = List::read(der, &known, &algorithms).map_err(|fault| source.invalid(fault))?;
+            let list = List::read(&der, &known, &algorithms).map_err(|fault| source.invalid(fault))?;
             if matches!(list.signer, Signer::Unknown(_)) {
                 unknown.push((source, list.entries.issuer().to_vec()));
             }
@@ -91,14 +90,14 @@ impl Revocations {
     }
 
     /// Returns for each trusted authority whether another one revoked it or one of its issuers.
-    pub(super) fn of_authorities(&self, ders: &[CertificateDer<'_>], authorities: &[Certificate]) -> Vec<bool> {
+    pub(super) fn of_authorities(&self, authorities: &[Certificate]) -> Vec<bool> {
         let mut is_revoked = vec![false; authorities.len()];
         let mut signed = Vec::new();
-        for (at, (authority, der)) in authorities.iter().zip(ders).enumerate() {
+        for (at, authority) in authorities.iter().enumerate() {
             for (by, issuer) in authorities.iter().enumerate() {
                 if issuer.subject == authority.issuer
                     && issuer.key != authority.key
-                    && Signed::parse(der).is_some_and(|der| der.is_signed_by(issuer, &self.algorithms))
+                    && authority.is_signed_by(issuer, &self.algorithms)
                 {
                     is_revoked[at] |= self.check(&authority.serial, issuer).is_err();
                     signed.push((at, by));
@@ -118,15 +117,16 @@ impl Revocations {
 
 impl List {
     fn read(
-        der: Vec<u8>,
+        der: &[u8],
         known: &[&Certificate],
         algorithms: &WebPkiSupportedAlgorithms,
     ) -> Result<Self, CertificateFault> {
         let unsupported = |problem| CertificateFault::Revocations { problem };
         let malformed = || unsupported("is malformed, or has no next update or no extensions");
-        let signed = Signed::parse(&der).ok_or_else(malformed)?;
-        let entries = OwnedCertRevocationList::from_der(&der).map_err(|error| match error {
-            _ if x509::is_version_1(&signed) => {
+        let signed = Signed::parse(der).ok_or_else(malformed)?;
+        let header = ListHeader::parse(der).ok_or_else(malformed)?;
+        let entries = OwnedCertRevocationList::from_der(der).map_err(|error| match error {
+            _ if header.is_version_1 => {
                 unsupported("has version 1; issue it with a CRL number (`crlnumber` in the configuration of OpenSSL)")
             }
             webpki::Error::UnsupportedDeltaCrl => unsupported("is a delta list; use a complete one"),
@@ -140,18 +140,17 @@ impl List {
             _ => malformed(),
         })?;
         let entries = CertRevocationList::from(entries);
-        let header = ListHeader::parse(&signed).ok_or_else(malformed)?;
         let (namesakes, others): (Vec<&Certificate>, Vec<_>) =
             known.iter().partition(|known| known.subject == entries.issuer());
         // Some tools encode the name in a list differently than in the certificate, so the key decides.
         let signer = match namesakes.iter().chain(&others).find(|known| signed.is_signed_by(known, algorithms)) {
             Some(signer) if !signer.may_sign_lists => return Err(CertificateFault::NotListSigner),
-            Some(signer) => Signer::Known((*signer).clone()),
+            Some(signer) => Signer::Known(Box::new((*signer).clone())),
             None if namesakes.iter().any(|namesake| !header.has_other_key_than(namesake)) => {
                 signed.check_algorithm(algorithms)?;
                 return Err(CertificateFault::ListSignature);
             }
-            None => Signer::Unknown(der),
+            None => Signer::Unknown(signed),
         };
         Ok(Self { entries, header, signer })
     }
@@ -161,9 +160,7 @@ impl List {
         match &self.signer {
             Signer::Known(signer) => Ok(signer.subject == issuer.subject && signer.key == issuer.key),
             Signer::Unknown(_) if self.entries.issuer() != issuer.subject => Ok(false),
-            Signer::Unknown(der) if Signed::parse(der).is_some_and(|list| list.is_signed_by(issuer, algorithms)) => {
-                Ok(true)
-            }
+            Signer::Unknown(list) if list.is_signed_by(issuer, algorithms) => Ok(true),
             Signer::Unknown(_) if self.header.has_other_key_than(issuer) => Ok(false),
             Signer::Unknown(_) => Err(webpki::Error::InvalidCrlSignatureForPublicKey),
         }
@@ -220,9 +217,9 @@ struct Entry {
 
 /// Returns `None` if the list is malformed.
 fn entries_of(der: &[u8]) -> Option<Vec<Entry>> {
-    let key_id = ListHeader::parse(&Signed::parse(der)?)?.authority_key_id.unwrap_or_default();
-    let name = CertRevocationList::from(BorrowedCertRevocationList::from_der(der).ok()?).issuer().to_vec();
-    let issuer = Sha256::new().chain_update(name).chain_update(key_id).finalize().into();
+    let header = ListHeader::parse(der)?;
+    let key_id = header.authority_key_id.unwrap_or_default();
+    let issuer = Sha256::new().chain_update(header.issuer).chain_update(key_id).finalize().into();
     let list = BorrowedCertRevocationList::from_der(der).ok()?;
     let entries = list.into_iter().map(|entry| {
         let entry = entry.ok()?;
