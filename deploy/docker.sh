@@ -44,7 +44,7 @@ done
 stop $(gateway ps --quiet)
 say "Three gateways have elected a leader, and stopped in order within $took s."
 
-cookie=$(od -An -N24 -w24 -tx1 /dev/urandom | tr -d ' ')
+cookie=$(docker run --rm --entrypoint sh "$project-gateway-node1" -c 'distribute cookie new cookie >&2 && cat cookie')
 # run WORD PORT: starts a gateway that needs the other one.
 run() {
     cat >"$work/$1.node" <<END
