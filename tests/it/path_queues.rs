@@ -4,12 +4,14 @@
 
 use std::time::Duration;
 
+use distribute::config::CongestionControl;
 use distribute::sim::Conditions;
-use distribute::{Config, Message, Node, ReplyTo};
+use distribute::{Config, Message, Method, Node, ReplyTo};
 use kit::runs::{Spread, spreads};
 use kit::transfer::{Load, Transfer, call_for, path};
 use kit::{World, ip, millis, secs};
 use serde::{Deserialize, Serialize};
+use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
 
 /// Returns a path of 5 Mbit/s, whose queue holds 640 ms.
@@ -40,11 +42,16 @@ enum Upload {
     BesideCalls,
 }
 
-/// Returns the share of a download in its first 40 s beside an upload, on a line with 10 Mbit/s down and 0.5 up.
-async fn download_beside(case: Upload, world: World, offset: Duration) -> f64 {
+/// Gives host 2 a line with 10 Mbit/s down and 0.5 up.
+fn set_home_line(world: &World) {
     let down = path(10, millis(40));
     world.network.set_conditions(down.clone());
     world.network.set_conditions_between(ip(2), ip(1), down.bandwidth(62_500).queue(64 * 1024));
+}
+
+/// Returns the share of a download in its first 40 s beside an upload.
+async fn download_beside(case: Upload, world: World, offset: Duration) -> f64 {
+    set_home_line(&world);
     let (server, home) = pair(&world, 1).await;
     let other = match case {
         Upload::OnAnotherConnection => pair(&world, 2).await,
@@ -88,6 +95,61 @@ async fn upload_and_calls_do_not_starve_a_download() {
     let run = async |world, offset| [download_beside(Upload::BesideCalls, world, offset).await];
     let [share] = spreads(1..41, ["share of the download"], run).await;
     assert!(share.mean > 0.38 && share.min > 0.12);
+}
+
+#[tokio::test(start_paused = true)]
+#[ignore = "slow"]
+async fn download_beside_a_later_upload_keeps_up_with_plain_cubic() {
+    for load in [Load::Stream, Load::Messages(64 * 1024)] {
+        let download = async |world: &World, port, control, offset| {
+            let mut config = Config::wan();
+            config.quic.congestion_control = control;
+            let node = |host| world.builder_at("n", (ip(host), port).into()).config(config.clone()).start();
+            let (server, home) = (node(1).await.unwrap(), node(2).await.unwrap());
+            let mut download = Transfer::start(&server, &home, load);
+            sleep(secs(6) + offset).await;
+            let (upload, before) = (Transfer::start(&home, &server, load), download.received());
+            sleep(secs(40)).await;
+            let received = download.received() - before;
+            drop((download, upload));
+            tokio::join!(server.shutdown().into_future(), home.shutdown().into_future());
+            received as f64
+        };
+        let run = async |world: World, offset| {
+            set_home_line(&world);
+            let ours = download(&world, 1, CongestionControl::LossTolerant, offset).await;
+            [ours / download(&world, 2, CongestionControl::Cubic, offset).await]
+        };
+        let [ratio] = spreads(1..41, [&format!("ratio to CUBIC, {load:?}")], run).await;
+        assert!(ratio.mean > 0.8 && ratio.min > 0.3);
+    }
+}
+
+/// The queue then holds 4 s, and overflows at first. A call in a lost packet would time out, and so would the calls behind it.
+#[tokio::test(start_paused = true)]
+#[ignore = "slow"]
+async fn calls_rarely_time_out_when_a_path_with_an_upload_slows_down() {
+    const PING: Method<(), ()> = Method::new("ping");
+    let run = async |world: World, offset| {
+        let fast = path(50, millis(40));
+        world.network.set_conditions(fast.clone());
+        let (from, to) = pair(&world, 1).await;
+        to.handle_inline(PING, |()| ()).unwrap();
+        let _upload = Transfer::start(&from, &to, Load::Stream);
+        let mut calls = JoinSet::new();
+        sleep(offset).await;
+        for number in 0..150 {
+            if number == 25 {
+                sleep(offset / 5).await;
+                world.network.set_conditions(fast.clone().bandwidth(62_500));
+            }
+            calls.spawn(from.call(to.name(), PING, ()).into_future());
+            sleep(millis(200)).await;
+        }
+        [f64::from(calls.join_all().await.iter().any(Result::is_err))]
+    };
+    let [share] = spreads(1..25, ["share of the runs with a timeout"], run).await;
+    assert!(share.mean < 0.1);
 }
 
 /// Each sender may take the queue of the other one for the delay of a foreign flow, and compete with it.

@@ -8,7 +8,7 @@
 //! |---|---|---|
 //! | `Free` | leaves the window to CUBIC while the queue is short | in `Limited`, if the round trip exceeds the trigger of the target |
 //! | `Limited` | holds the round trip at the target | in `Free` if CUBIC needs no limit, and in `Suspended` if the long target costs rate |
-//! | `Suspended` | competes with a delay that no limit removes, and lets the window grow in steps | in `Free`, with the lift of the long target |
+//! | `Suspended` | competes with a delay that no limit removes, and lets the window grow in steps | in `Limited`, with the lift of the long target |
 
 mod history;
 mod limit;
@@ -78,9 +78,15 @@ impl QueueLimit {
             Mode::Suspended { until, bytes } if now < until => {
                 Mode::Suspended { until, bytes: bytes.max(next_step(sample)) }
             }
-            Mode::Free | Mode::Suspended { .. } if sample.least_rtt > target.trigger => start(sample, target),
-            Mode::Free | Mode::Suspended { .. } => Mode::Free,
-            Mode::Limited(limit) if limit.is_outdated(sample, target) => start(sample, target),
+            Mode::Free if sample.least_rtt <= target.trigger => Mode::Free,
+            // After a suspension, the window of CUBIC may hold many seconds of the path.
+            Mode::Free | Mode::Suspended { .. } => start(Limit::new(sample, target), sample, target),
+            Mode::Limited(limit) if limit.length() == Length::Short && !sample.has_calls => {
+                Mode::Limited(limit.widen_to(target))
+            }
+            Mode::Limited(limit) if limit.is_outdated(sample, target) => {
+                start(limit.restart(sample, target), sample, target)
+            }
             Mode::Limited(limit) => self.adapt(limit, round, target, now),
         };
     }
@@ -136,8 +142,7 @@ fn next_step(sample: Sample) -> f64 {
     delivered + least_step.max(PROBE_SHARE * delivered)
 }
 
-fn start(sample: Sample, target: Target) -> Mode {
-    let limit = Limit::new(sample, target);
+fn start(limit: Limit, sample: Sample, target: Target) -> Mode {
     let bytes = limit.wanted() as u64;
     tracing::debug!(target: "distribute::connection", rtt = ?sample.least_rtt, target = ?target.rtt, bytes, "queue limit starts");
     Mode::Limited(limit)

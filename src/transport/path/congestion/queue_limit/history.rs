@@ -39,6 +39,8 @@ pub(super) struct Round {
     pub(super) has_risen: bool,
     /// RTT without the effect of probes.
     pub(super) steady_rtt: Duration,
+    /// The same, or the duration of the rounds if that is much longer. If both sides send, the least RTT hides much of a queue.
+    pub(super) steady_delay: Duration,
     pub(super) is_upward_probe_due: bool,
     pub(super) is_downward_probe_due: bool,
 }
@@ -53,6 +55,7 @@ pub(super) struct History {
     last_rate: f64,
     /// Least RTTs of the last rounds. A probe raises at most two of them.
     rtts: [Duration; 3],
+    durations: [Duration; 3],
 }
 
 impl History {
@@ -61,6 +64,7 @@ impl History {
         self.last_rate = sample.rate();
         self.rounds = self.rounds.wrapping_add(1);
         self.rtts = [sample.least_rtt, self.rtts[0], self.rtts[1]];
+        self.durations = [sample.duration, self.durations[0], self.durations[1]];
         self.downward_rounds = match self.rounds % DOWNWARD_PROBE_ROUNDS {
             // A limit falls during one round, and shows its effect two rounds later.
             _ if sample.least_rtt < self.base_rtt => 3,
@@ -68,10 +72,15 @@ impl History {
             _ => self.downward_rounds.saturating_sub(1),
         };
         self.base_rtt = self.base_rtt.min(sample.least_rtt).max(sample.min_rtt);
+        let steady_rtt = self.steady_rtt();
+        let duration = self.durations.into_iter().fold(Duration::MAX, Duration::min);
+        // Beyond that, two small windows wait for each other on an empty path, and a lower limit would prolong it.
+        let duration = duration.min(2 * steady_rtt);
         Round {
             sample,
             has_risen,
-            steady_rtt: self.steady_rtt(),
+            steady_rtt,
+            steady_delay: if duration > steady_rtt.mul_f64(1.0 + PROBE_SHARE) { duration } else { steady_rtt },
             is_upward_probe_due: self.rounds.is_multiple_of(UPWARD_PROBE_ROUNDS),
             is_downward_probe_due: self.downward_rounds > 0,
         }

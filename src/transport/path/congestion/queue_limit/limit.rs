@@ -24,6 +24,9 @@ pub(super) const SLOW_ROUNDS: u8 = 3;
 /// A round is not slow if its RTT has fallen below this share, because senders that drain a common queue have uneven rates.
 const DRAINING_SHARE: f64 = 0.75;
 
+/// A round that takes more than this many least RTTs shows that the path has slowed down after its first packets.
+const STALLED_ROUND: u32 = 8;
+
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Verdict {
     Holds,
@@ -36,6 +39,7 @@ pub(super) enum Verdict {
 /// Sizes are in bytes.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Limit {
+    length: Length,
     wanted: f64,
     /// The same without a probe.
     fitting: f64,
@@ -52,6 +56,7 @@ impl Limit {
     pub(super) fn new(sample: Sample, target: Target) -> Self {
         let wanted = target.bytes_at(sample.rate()).max(lowest_limit(sample));
         Self {
+            length: target.length,
             wanted,
             fitting: wanted,
             falling: sample.delivered as f64,
@@ -59,6 +64,16 @@ impl Limit {
             least_rtt: sample.least_rtt,
             slow_rounds: 0,
         }
+    }
+
+    /// Returns a new limit that does not undo the fall of this one.
+    pub(super) fn restart(self, sample: Sample, target: Target) -> Self {
+        let new = Self::new(sample, target);
+        Self { falling: new.falling.min(self.bytes() as f64), ..new }
+    }
+
+    pub(super) fn length(&self) -> Length {
+        self.length
     }
 
     pub(super) fn bytes(&self) -> u64 {
@@ -77,12 +92,13 @@ impl Limit {
     /// Returns whether the path has slowed down, so that the best rate is no measure any more.
     pub(super) fn is_outdated(&self, sample: Sample, target: Target) -> bool {
         // If both sides send, the least RTT jumps. A new start would only forget the slow rounds of a limit that cannot fall.
-        let can_fall = target.length == Length::Long || self.fitting > EFFICIENT_PACKETS * sample.mtu as f64;
+        let can_fall = target.length == Length::Long || self.bytes() as f64 > EFFICIENT_PACKETS * sample.mtu as f64;
         can_fall && sample.least_rtt > self.least_rtt.max(target.rtt).mul_f64(MARGIN)
     }
 
     pub(super) fn adapt(&mut self, round: Round, target: Target) -> Verdict {
         let sample = round.sample;
+        self.length = target.length;
         let is_slow = self.is_slow(sample, target);
         self.least_rtt = self.least_rtt.min(sample.least_rtt);
         let has_queue = sample.least_rtt > target.rtt;
@@ -111,7 +127,7 @@ impl Limit {
     /// Returns the limit with which the long target takes over from the short one. That has kept the best rate too low.
     pub(super) fn widen_to(self, long: Target) -> Self {
         let fitting = self.widened_for(long.rtt);
-        Self { wanted: fitting, fitting, slow_rounds: 0, ..self }
+        Self { length: long.length, wanted: fitting, fitting, slow_rounds: 0, ..self }
     }
 
     /// Returns the bytes that let the sender regain and exceed its best rate at a round trip.
@@ -139,7 +155,7 @@ impl Limit {
     fn fit(&self, round: Round, target: Target) -> f64 {
         let sample = round.sample;
         let rtt = match target.length {
-            Length::Short => sample.least_rtt,
+            Length::Short => sample.least_rtt.max(sample.duration / STALLED_ROUND),
             // If both sides send, acknowledgements come in bursts, and the least RTT hides much of a long queue.
             Length::Long => sample.duration.max(sample.least_rtt),
         };
@@ -154,7 +170,7 @@ impl Limit {
 }
 
 fn is_tolerated(round: Round, target: Target) -> bool {
-    target.length == Length::Long && round.steady_rtt <= target.trigger
+    target.length == Length::Long && round.steady_delay <= target.trigger
 }
 
 /// Returns the factor for the limit in the next round.
@@ -162,6 +178,9 @@ fn gain(round: Round, target: Target) -> f64 {
     let may_have_room = round.has_risen && is_tolerated(round, target);
     if round.is_downward_probe_due && target.length == Length::Short {
         1.0 - PROBE_SHARE
+    } else if may_have_room && round.sample.duration <= target.trigger {
+        // Beside the queue of its peer, a sender may need fifty times its limit.
+        MAX_GROWTH
     } else if round.is_upward_probe_due || may_have_room {
         1.0 + PROBE_SHARE
     } else {

@@ -109,7 +109,7 @@ fn rise_of_the_rate_raises_the_limit_beyond_the_long_target() {
         let mut sender = Sender::new(40, false);
         [(300, 600), (200, 500), (packets, 500)].map(|(packets, rtt)| sender.round(packets, rtt))[2]
     });
-    assert_eq!(limits, [Some(200), Some(285)]);
+    assert_eq!(limits, [Some(200), Some(456)]);
 }
 
 #[test]
@@ -187,6 +187,13 @@ fn lift_of_the_short_target_leaves_the_long_one() {
 }
 
 #[test]
+fn limit_widens_when_the_calls_end() {
+    let mut sender = Sender::limited();
+    sender.has_calls = false;
+    assert_eq!(sender.round(20, 400), Some(4000), "twice the best rate for the time of the long target");
+}
+
+#[test]
 fn window_grows_in_steps_while_the_long_target_is_lifted() {
     let mut sender = Sender::new(40, false);
     let lift = sender.fail(1000);
@@ -197,8 +204,7 @@ fn window_grows_in_steps_while_the_long_target_is_lifted() {
     };
     assert_eq!([640, 644, 800, 100].map(&mut limit_after), [800, 805, 1000, 1000]);
     sender.now += lift;
-    sender.round(100, 100);
-    assert_eq!(sender.limit.bytes(), u64::MAX);
+    assert_eq!([100, 200].map(|packets| sender.round(packets, 100)), [Some(400), None]);
 }
 
 #[test]
@@ -228,7 +234,7 @@ fn short_target_replaces_a_long_one_that_has_failed() {
     sender.fail(600);
     let lift = sender.fail(600);
     sender.now += lift;
-    assert_eq!([712, 750].map(|rtt| sender.round(400, rtt)), [None, Some(360)]);
+    assert_eq!([712, 750].map(|rtt| sender.round(400, rtt)), [Some(379), Some(360)]);
 }
 
 #[test]
@@ -247,6 +253,7 @@ fn jump_of_the_rtt_starts_a_short_limit_anew_only_if_it_can_fall() {
     for (packets, is_lifted) in [(28, true), (29, false)] {
         let mut sender = Sender::new(40, true);
         sender.round(packets, 80);
+        sender.limit.on_ack(packets * MTU);
         for _ in 0..SLOW_ROUNDS {
             sender.round(16, 200);
         }
