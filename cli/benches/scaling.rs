@@ -300,7 +300,8 @@ async fn traffic() {
     row("subscribe to keys of a feed", 300, async |run| {
         let publisher = VALUES.publisher(&run.nodes[0]).unwrap();
         run.each(|number| publisher.publish(number.to_string(), &number).unwrap());
-        let mut keys = all(100, (0..run.size).map(|number| VALUES.latest(&run.nodes[1], number.to_string()))).await;
+        let feed = VALUES;
+        let mut keys = all(100, (0..run.size).map(|number| feed.latest(&run.nodes[1], number.to_string()))).await;
         for key in &mut keys {
             key.next().await.unwrap();
         }
@@ -309,7 +310,7 @@ async fn traffic() {
     .await;
     row("publish keys of a feed", 2000, async |run| {
         let publisher = VALUES.publisher(&run.nodes[0]).unwrap();
-        run.each(|number| publisher.publish(&format!("key/{number}"), &number).unwrap());
+        run.each(|number| publisher.publish(format!("key/{number}"), &number).unwrap());
         let mut latest = VALUES.latest(&run.nodes[1], "**").await.unwrap();
         for _ in 0..run.size {
             latest.next().await.unwrap();
@@ -328,13 +329,14 @@ async fn groups_and_actors() {
             tokio::spawn(async move { mailbox.recv().await.unwrap().0.reply(()).await });
         }
         run.begin();
-        let replies = run.nodes[0].groups().gather(group, Question).await.unwrap();
+        let replies = run.nodes[0].groups().gather(group, Question).await;
+        assert_eq!(replies.iter().filter(|(_, reply)| reply.is_ok()).count() as u64, run.size);
         run.end(replies);
     })
     .await;
     row("spawn and call actors", 1000, async |run| {
         let actors = all(100, (0..run.size).map(|_| run.nodes[0].spawn(Echo))).await;
-        all(100, actors.iter().map(|actor| EchoClient::from(actor.address().clone()).echo(0))).await;
+        all(100, actors.iter().map(|actor| EchoClient::new(&run.nodes[0], actor.address()).echo(0))).await;
         run.end(actors);
     })
     .await;
@@ -345,7 +347,7 @@ async fn groups_and_actors() {
         run.end(actors);
     })
     .await;
-    row("win elections", 20, async |run| {
+    row("win elections", 6, async |run| {
         let voters = Voters::new(1, run.nodes.iter().map(|node| node.name().clone()));
         let win = async |number: u64| {
             let elections =
