@@ -69,14 +69,12 @@ delete_pod "$pod" KILL
 wait_for_cluster $((term + 1))
 say "After a crash of $pod, $leader leads in term $term."
 
-mv "$work/$pod.volume" "$work/unmounted"
+rm -r "$work/$pod.volume"
 start_pod "$pod"
-within 60 "$pod rejects its empty volume" said "$pod" "is empty, so earlier votes may be lost"
-! wait "${pid[$pod]}" || fail "$pod ended without an error"
-unset "pid[$pod]"
-rmdir "$work/$pod.volume"
-mv "$work/unmounted" "$work/$pod.volume"
-say "$pod does not start without its volume."
+wait_for_cluster "$term"
+said "$pod" "node recovers its votes from the other voters" || fail "$pod has not noticed its empty volume"
+update_dns
+say "$pod has returned with an empty volume."
 
 # Only the volumes remember the term.
 for pod in "${!pid[@]}"; do delete_pod "$pod" KILL; done

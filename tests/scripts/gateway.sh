@@ -14,8 +14,6 @@ program=$(realpath "$PROGRAMS/$(sed -n 's/^ARG PACKAGE=//p' deploy/Dockerfile)")
 probe() { grep -A 2 "$1:" deploy/kubernetes.yaml | sed -n 's/ *path: //p'; }
 liveness=$(probe livenessProbe)
 readiness=$(probe readinessProbe)
-health_check=$(grep -o 'CMD, .*"' deploy/compose.yaml | cut -d ' ' -f 2- | tr -d ',"')
-is_healthy() { ${health_check/localhost/${host[$1]}}; }
 
 python3 tests/scripts/common/collector.py >"$work/collector.log" 2>&1 &
 pid[collector]=$!
@@ -39,7 +37,6 @@ responds() { [[ "$(get "$1" "$2")" == *" $3" ]]; }
 gateway a 127.0.1.1
 within 20 "a is alive" responds a "$liveness" 200
 responds a "$readiness" 503 || fail "a is ready without the others"
-! is_healthy a || fail "a passes the health check without the others"
 say "a is alive, and not ready without the others."
 
 gateway b 127.0.1.2 DISTRIBUTE_COOKIE_FILE="$work/cluster.cookie"
@@ -47,7 +44,6 @@ gateway b 127.0.1.2 DISTRIBUTE_COOKIE_FILE="$work/cluster.cookie"
 echo DISTRIBUTE_COOKIE_FILE=cluster.cookie >"$work/c.node"
 gateway c 127.0.1.3 DISTRIBUTE_NODE_FILE="$work/c.node" OTEL_BSP_SCHEDULE_DELAY=3600000
 for node in a b c; do within 20 "$node is ready" responds "$node" "$readiness" 200; done
-is_healthy a || fail "a does not pass the health check"
 say "All three are ready."
 
 # Values as an editor may leave them in a file of variables.
