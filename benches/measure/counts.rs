@@ -7,7 +7,13 @@ use std::process::{Child, Command, Stdio};
 use crate::table::Table;
 
 pub fn start_table() -> Table {
-    let figures = [("instructions", 0), ("packets", 8), ("system calls", NO_PERF.len()), ("page faults", 0)];
+    let figures = [
+        ("instructions", 0),
+        ("packets", 8),
+        ("system calls", NO_PERF.len()),
+        ("page faults", 0),
+        ("context switches", 0),
+    ];
     Table::start(&[("workload", 40), ("library", 10)], &figures)
 }
 
@@ -20,6 +26,7 @@ pub struct Counts {
     /// `None` without `perf`, or without the rights of root.
     system_calls: Option<f64>,
     page_faults: f64,
+    switches: f64,
 }
 
 impl Counts {
@@ -28,19 +35,26 @@ impl Counts {
         let perf = start_perf(processes);
         let earlier_packets = packets();
         let earlier_faults = page_faults(processes);
+        let earlier_switches = switches(processes);
         let operations = work();
         Self {
             packets: (packets() - earlier_packets) / operations,
             page_faults: (page_faults(processes) - earlier_faults) / operations,
+            switches: (switches(processes) - earlier_switches) / operations,
             system_calls: perf.and_then(stop_perf).map(|calls| calls / operations),
         }
     }
 
     pub fn print(&self, table: &Table, workload: &str, library: &str, instructions: f64) {
-        let Self { packets, system_calls, page_faults } = self;
+        let Self { packets, system_calls, page_faults, switches } = self;
         let system_calls = system_calls.map_or_else(|| NO_PERF.to_owned(), |calls| format!("{calls:.3}"));
-        let figures =
-            [format!("{instructions:.0}"), format!("{packets:.3}"), system_calls, format!("{page_faults:.3}")];
+        let figures = [
+            format!("{instructions:.0}"),
+            format!("{packets:.3}"),
+            system_calls,
+            format!("{page_faults:.3}"),
+            format!("{switches:.3}"),
+        ];
         table.print([workload.to_owned(), library.to_owned()].into_iter().chain(figures));
     }
 }
@@ -62,6 +76,14 @@ fn packets() -> f64 {
 fn page_faults(processes: &[u32]) -> f64 {
     let states = processes.iter().map(|process| fs::read_to_string(format!("/proc/{process}/stat")).unwrap());
     states.map(|state| column(state.rsplit_once(')').unwrap().1, 7)).sum()
+}
+
+/// Returns the voluntary and other context switches of the threads that exist now.
+fn switches(processes: &[u32]) -> f64 {
+    let threads = processes.iter().flat_map(|process| fs::read_dir(format!("/proc/{process}/task")).unwrap());
+    let states: String =
+        threads.filter_map(|thread| fs::read_to_string(thread.ok()?.path().join("status")).ok()).collect();
+    states.lines().filter(|line| line.contains("_ctxt_switches:")).map(|line| column(line, 1)).sum()
 }
 
 /// Counts system calls until the input of the child ends.

@@ -54,14 +54,37 @@ pub(crate) enum Content {
 pub(crate) struct Workload {
     pub(crate) content: Content,
     len: usize,
-    callers: usize,
+    pace: Pace,
+    pub(crate) replicas: usize,
+}
+
+#[derive(Clone, Copy, Serialize, Deserialize)]
+enum Pace {
+    /// Each caller starts its next call after a response.
+    Callers(usize),
+    /// Calls start at random times, regardless of earlier ones.
+    PerSecond(usize),
 }
 
 impl Workload {
     pub(crate) fn parse(text: &str) -> Option<Self> {
-        let [content, len, callers] = text.split(',').collect::<Vec<_>>()[..] else { return None };
-        let callers = callers.parse().ok().filter(|callers| *callers > 0)?;
-        Some(Self { content: serde_json::from_value(content.into()).ok()?, len: len.parse().ok()?, callers })
+        let (content, len, pace, replicas) = match text.split(',').collect::<Vec<_>>()[..] {
+            [content, len, pace] => (content, len, pace, "3"),
+            [content, len, pace, replicas] => (content, len, pace, replicas),
+            _ => return None,
+        };
+        let positive = |text: &str| text.parse().ok().filter(|number| *number > 0);
+        let pace = match pace.strip_suffix("/s") {
+            Some(rate) => Pace::PerSecond(positive(rate)?),
+            None => Pace::Callers(positive(pace)?),
+        };
+        let content = serde_json::from_value(content.into()).ok()?;
+        Some(Self { content, len: len.parse().ok()?, pace, replicas: positive(replicas)? })
+    }
+
+    /// Whether the workload sets the rate, so that only latency and CPU time differ between the libraries.
+    pub(crate) fn has_fixed_rate(self) -> bool {
+        matches!(self.pace, Pace::PerSecond(_))
     }
 
     fn payload(self) -> Payload {
@@ -87,7 +110,11 @@ impl fmt::Display for Workload {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let count = |number: usize, noun: &str| format!("{number} {noun}{}", if number == 1 { "" } else { "s" });
         let noun = ["order", "byte", "float"][self.content as usize];
-        write!(f, "{}, {}", count(self.len, noun), count(self.callers, "caller"))
+        let pace = match self.pace {
+            Pace::Callers(callers) => count(callers, "caller"),
+            Pace::PerSecond(rate) => format!("{rate}/s at random"),
+        };
+        write!(f, "{}, {pace}, {}", count(self.len, noun), count(self.replicas, "server"))
     }
 }
 
@@ -106,32 +133,58 @@ pub(crate) struct Sample {
     pub(crate) calls: f64,
     pub(crate) elapsed: Duration,
     pub(crate) p99: Duration,
-    /// Of all four processes.
+    /// Of all processes.
     pub(crate) cpu: Duration,
 }
 
-/// Runs one round, in which each caller uses the clients in turn.
+/// Runs one round, in which the calls use the clients in turn.
 pub(crate) async fn run<C: Client>(clients: &[C], workload: Workload) -> Sample {
     let payload = workload.payload();
     assert!(clients[0].clone().echo(payload.clone()).await == payload);
     let started = Instant::now();
-    let caller = |first: usize| {
-        let mut clients = clients.to_vec();
-        let payload = payload.clone();
-        async move {
-            let mut latencies = Vec::new();
-            while latencies.is_empty() || started.elapsed() < ROUND_TIME {
-                let at = (first + latencies.len()) % clients.len();
-                let sent = Instant::now();
-                clients[at].echo(payload.clone()).await;
-                latencies.push(sent.elapsed());
-            }
-            latencies
-        }
+    let mut latencies = match workload.pace {
+        Pace::Callers(callers) => call_in_loops(clients, &payload, callers).join_all().await.concat(),
+        Pace::PerSecond(rate) => call_at_random(clients, &payload, rate).join_all().await,
     };
-    let mut latencies = (0..workload.callers).map(caller).collect::<JoinSet<_>>().join_all().await.concat();
     let elapsed = started.elapsed();
     let rank = latencies.len() * 99 / 100;
     let p99 = *latencies.select_nth_unstable(rank).1;
     Sample { calls: latencies.len() as f64, elapsed, p99, cpu: Duration::ZERO }
+}
+
+async fn time_call(client: &mut impl Client, payload: &Payload) -> Duration {
+    let sent = Instant::now();
+    client.echo(payload.clone()).await;
+    sent.elapsed()
+}
+
+fn call_in_loops<C: Client>(clients: &[C], payload: &Payload, callers: usize) -> JoinSet<Vec<Duration>> {
+    let started = Instant::now();
+    let caller = |first: usize| {
+        let (mut clients, payload) = (clients.to_vec(), payload.clone());
+        async move {
+            let mut latencies = Vec::new();
+            while latencies.is_empty() || started.elapsed() < ROUND_TIME {
+                let at = (first + latencies.len()) % clients.len();
+                latencies.push(time_call(&mut clients[at], &payload).await);
+            }
+            latencies
+        }
+    };
+    (0..callers).map(caller).collect()
+}
+
+/// Blocks this thread between the calls, because the timers of tokio would start them together at each millisecond.
+fn call_at_random<C: Client>(clients: &[C], payload: &Payload, rate: usize) -> JoinSet<Duration> {
+    let calls = (ROUND_TIME.as_secs_f64() * rate as f64).ceil() as usize;
+    let mut times: Vec<_> = (0..calls).map(|_| ROUND_TIME.mul_f64(fastrand::f64())).collect();
+    times.sort_unstable();
+    let started = Instant::now();
+    let mut tasks = JoinSet::new();
+    for (time, client) in times.into_iter().zip(clients.iter().cycle()) {
+        std::thread::sleep(time.saturating_sub(started.elapsed()));
+        let (mut client, payload) = (client.clone(), payload.clone());
+        tasks.spawn(async move { time_call(&mut client, &payload).await });
+    }
+    tasks
 }

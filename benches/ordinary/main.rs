@@ -1,8 +1,9 @@
-//! Calls of an ordinary program: a service trait, serde types, three replicas, and handlers that await. Needs Linux.
+//! Calls of an ordinary program: a service trait, serde types, replicas, and handlers that await. Needs Linux.
 //!
 //! ```text
-//! cargo bench --bench ordinary                          six workloads, about three minutes
+//! cargo bench --bench ordinary                          eight workloads, about four minutes
 //! cargo bench --bench ordinary -- bytes,1000,16         a workload: `orders`, `bytes` or `floats`, their number, callers
+//! cargo bench --bench ordinary -- orders,1,2000/s,1     calls per second at random times; one replica instead of three
 //!   --rounds N       rounds of 0.4 s in which the libraries take turns; default 15
 //!   --loopback       without the two network namespaces, which need `unshare`, `nsenter` and `ip`
 //!   --with PROGRAM   also runs distribute in another build of this benchmark, in place of all peers but tarpc
@@ -10,7 +11,7 @@
 //!   --plot FILE      draws the ratios as SVG
 //! ```
 //!
-//! Each library has one calling process and three replicas, each with two workers. They use mutual TLS, on a link with
+//! Each library has one calling process and its replicas, each with two workers. They use mutual TLS, on a link with
 //! an MTU of 1500. The peers call their replicas in turn. Ratios are medians of the rounds, with their quartiles.
 //! Each workload has new processes, because the allocator adapts to earlier ones.
 
@@ -35,8 +36,16 @@ use crate::report::Row;
 
 const MTU: u16 = 1500;
 
-const WORKLOADS: [&str; 6] =
-    ["orders,1,1", "orders,1,8", "orders,1,64", "orders,100,8", "bytes,65536,8", "floats,1536,8"];
+const WORKLOADS: [&str; 8] = [
+    "orders,1,1",
+    "orders,1,8",
+    "orders,1,8,1",
+    "orders,1,64",
+    "orders,1,2000/s,1",
+    "orders,100,8",
+    "bytes,65536,8",
+    "floats,1536,8",
+];
 
 #[derive(Default)]
 struct Options {
@@ -114,7 +123,7 @@ fn entrants(options: &Options, workload: Workload) -> Vec<Entrant> {
 fn count(table: &Table, options: &Options, workload: Workload) {
     for Entrant { library, name, program } in entrants(options, workload) {
         let warm_up = |program: &Path| {
-            let mut service = ReplicatedService::start(library, program);
+            let mut service = ReplicatedService::start(library, program, workload.replicas);
             service.run(workload);
             service
         };
@@ -130,8 +139,8 @@ fn count(table: &Table, options: &Options, workload: Workload) {
 
 fn measure(options: &Options, workload: Workload) -> Row {
     let entrants = entrants(options, workload);
-    let mut services: Vec<_> =
-        entrants.iter().map(|entrant| ReplicatedService::start(entrant.library, &entrant.program)).collect();
+    let start = |entrant: &Entrant| ReplicatedService::start(entrant.library, &entrant.program, workload.replicas);
+    let mut services: Vec<_> = entrants.iter().map(start).collect();
     // The first round warms up.
     take_turns(&mut services, 1, |service| service.run(workload));
     let samples = take_turns(&mut services, options.rounds, |service| service.run(workload));

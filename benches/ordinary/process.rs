@@ -40,11 +40,10 @@ pub(crate) struct Setup {
     library: Library,
     identity: Identity,
     pub(crate) cookie: String,
-    /// Addresses of the replicas so far. The process after the last one calls them.
+    /// Addresses of the replicas so far.
     pub(crate) replicas: Vec<String>,
+    is_caller: bool,
 }
-
-const REPLICAS: usize = 3;
 
 #[derive(Serialize, Deserialize)]
 enum Request {
@@ -61,20 +60,22 @@ pub(crate) struct Entrant {
 
 pub(crate) struct ReplicatedService {
     caller: Process,
-    replicas: [Process; REPLICAS],
+    replicas: Vec<Process>,
 }
 
 impl ReplicatedService {
-    pub(crate) fn start(library: Library, program: &Path) -> Self {
+    pub(crate) fn start(library: Library, program: &Path, replicas: usize) -> Self {
         let cookie = Cookie::generate().reveal();
-        let mut setup = Setup { library, identity: Identity::generate(), cookie, replicas: Vec::new() };
-        let replicas = std::array::from_fn(|_| {
+        let identity = Identity::generate();
+        let mut setup = Setup { library, identity, cookie, replicas: Vec::new(), is_caller: false };
+        let start_replica = || {
             let mut replica = Process::start(hosts::far_command(program));
             setup.replicas.push(replica.ask(&setup));
             replica
-        });
+        };
+        let replicas = std::iter::repeat_with(start_replica).take(replicas).collect();
         let mut caller = Process::start(Command::new(program));
-        caller.ask::<()>(&setup);
+        caller.ask::<()>(&Setup { is_caller: true, ..setup });
         Self { caller, replicas }
     }
 
@@ -100,7 +101,7 @@ pub(crate) async fn run_child() {
     let own = hosts::own_address();
     // The headers of IPv4 and UDP take 28 bytes.
     let raw = &Raw::on(setup.identity.clone(), own, (!own.is_loopback()).then_some(MTU - 28));
-    if setup.replicas.len() < REPLICAS {
+    if !setup.is_caller {
         answer(match setup.library {
             Library::Distribute => ours::serve(&setup).await,
             Library::Tarpc | Library::TarpcWithBytes => serve(raw, socket(), tcp::serve_tarpc),

@@ -7,7 +7,7 @@ use crate::load::{Sample, Workload};
 
 pub(crate) fn start_table() -> Table {
     let figures = [("calls per second", 0), ("ratio to tarpc", RATIO), ("p99, µs", 0), ("CPU per call, µs", 0)];
-    Table::start(&[("workload", 22), ("library", 22)], &figures)
+    Table::start(&[("workload", 36), ("library", 22)], &figures)
 }
 
 pub(crate) struct Row {
@@ -52,6 +52,7 @@ impl Row {
 
 pub(crate) fn draw(conditions: &str, rows: &[Row]) -> String {
     let bars = |row: &Row| row.series[1..].iter().map(|(name, samples)| (name.clone(), row.ratios(samples))).collect();
-    let rows: Vec<_> = rows.iter().map(|row| Bars { label: row.workload.to_string(), bars: bars(row) }).collect();
-    ratios::draw("Calls per second to three replicas", "tarpc", conditions, &rows)
+    let rows = rows.iter().filter(|row| !row.workload.has_fixed_rate());
+    let rows: Vec<_> = rows.map(|row| Bars { label: row.workload.to_string(), bars: bars(row) }).collect();
+    ratios::draw("Calls per second", "tarpc", conditions, &rows)
 }
