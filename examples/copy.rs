@@ -11,6 +11,7 @@
 
 mod common;
 
+use std::mem::DropGuard;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
@@ -51,7 +52,8 @@ impl Directory {
         if path.exists() {
             return Err("it exists".into());
         }
-        let _report = Report(name, &path);
+        let _report =
+            DropGuard::new(&path, |path| say!("{} {name:?}", if path.exists() { "stored" } else { "discarded" }));
         // The handler is dropped if the upload breaks off, and this file is then deleted.
         let partial = tempfile::Builder::new().prefix(".partial-").tempfile_in(&self.0)?;
         say!("receiving {name:?}");
@@ -60,15 +62,6 @@ impl Directory {
         file.get_ref().sync_all().await?;
         partial.persist_noclobber(&path)?;
         Ok(size)
-    }
-}
-
-/// Prints the result of an upload when its handler ends.
-struct Report<'a>(&'a str, &'a Path);
-
-impl Drop for Report<'_> {
-    fn drop(&mut self) {
-        say!("{} {:?}", if self.1.exists() { "stored" } else { "discarded" }, self.0);
     }
 }
 

@@ -262,6 +262,12 @@ mod tests {
     }
 
     #[test]
+    fn wide_and_combining_characters_keep_the_columns() {
+        let rows = [["東京", "1"], ["e\u{301}", "2"], ["abcde", "3"]].map(|row| row.map(str::to_owned));
+        assert_eq!(table(&rows), "東京   1\ne\u{301}      2\nabcde  3\n");
+    }
+
+    #[test]
     fn json_values_are_plain() {
         let value = json!({
             "rtt": Duration::from_millis(1500),

@@ -1,7 +1,6 @@
 //! The guest in a shop. Once it has a price list, it starts and sells without a connection.
 
 use std::collections::VecDeque;
-use std::fs::File;
 use std::io::{ErrorKind, Write};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
@@ -10,6 +9,7 @@ use distribute::actor::Strategy;
 use distribute::{ActorContext, Node, Restart};
 use distribute_entities::LocalOutbox;
 use distribute_entities::store::Store;
+use tempfile::NamedTempFile;
 use tokio::sync::{Mutex, watch};
 use tokio::task::JoinSet;
 
@@ -157,11 +157,11 @@ fn load_prices(path: &Path) -> Result<PriceList, Error> {
 
 /// A power cut leaves either the old list or the new one.
 fn save_prices(path: &Path, list: &PriceList) -> Result<(), Error> {
-    let draft = path.with_extension("new");
-    let mut file = File::create(&draft)?;
-    file.write_all(&serde_json::to_vec(list)?)?;
-    file.sync_all()?;
-    Ok(std::fs::rename(draft, path)?)
+    let mut draft = NamedTempFile::new_in(path.parent().ok_or("the list needs a directory")?)?;
+    draft.write_all(&serde_json::to_vec(list)?)?;
+    draft.as_file().sync_all()?;
+    draft.persist(path)?;
+    Ok(())
 }
 
 async fn publish_readings(

@@ -6,6 +6,7 @@ use axum::body::{Body, BodyDataStream, HttpBody};
 use axum::http::Method;
 use axum::http::header::{CONTENT_ENCODING, CONTENT_TYPE, ORIGIN};
 use axum::http::request::Parts;
+use distribute::__companion::decode_text;
 use futures_util::StreamExt;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use tokio::time::{Instant, timeout, timeout_at};
@@ -72,8 +73,10 @@ pub(crate) fn discard(mut chunks: BodyDataStream) {
 }
 
 pub(crate) fn decode<T: DeserializeOwned>(body: &[u8], rules: Option<&Rules>) -> Result<T, Failure> {
-    // Some editors start a file with a byte order mark.
-    let body = body.strip_prefix("\u{feff}".as_bytes()).unwrap_or(body);
+    let mut text = decode_text(body).map_err(|line| invalid("JSON", &format!("line {line} is not UTF-8")))?;
+    // It is no secret, so it need not be overwritten.
+    let text = std::mem::take(&mut *text);
+    let body = text.as_bytes();
     // Generated clients send no body for `()` and `None`.
     let body = if body.trim_ascii().is_empty() { b"null" } else { body };
     let value = parse(body).or_else(|failure| without_arguments(body).ok_or(failure))?;

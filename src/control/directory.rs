@@ -1,5 +1,6 @@
 //! Names, groups and monitors, between the node task and handles.
 
+use std::mem::DropGuard;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -85,20 +86,12 @@ impl Shared {
         &self,
         input: impl FnOnce(RequestId) -> directory::Input,
     ) -> Result<ClaimResult, RegistryError> {
-        struct CancelOnDrop<'a>(&'a Shared, Option<RequestId>);
-        impl Drop for CancelOnDrop<'_> {
-            fn drop(&mut self) {
-                if let Some(id) = self.1 {
-                    self.0.command(DirectoryCommand::CancelRequest { id });
-                }
-            }
-        }
         let id = RequestId(self.last_request.fetch_add(1, Ordering::Relaxed));
         let (done, result) = oneshot::channel();
         self.command(DirectoryCommand::Request { id, input: input(id), done });
-        let mut cancel = CancelOnDrop(self, Some(id));
+        let cancel = DropGuard::new(id, |id| self.command(DirectoryCommand::CancelRequest { id }));
         let result = result.await;
-        cancel.1 = None;
+        DropGuard::dismiss(cancel);
         result.unwrap_or(Err(RegistryError::Shutdown))
     }
 }

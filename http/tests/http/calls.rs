@@ -48,6 +48,17 @@ async fn handler_gets_user_and_request() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn body_in_utf_16_is_read_and_one_in_a_code_page_is_refused() {
+    let (router, _) = visits().await;
+    let post = async |body: Vec<u8>| Reply::of(send(&router, head("visit"), body).await).await;
+    let wide = "\u{feff}{\"rooms\":[\"é\"]}\r\n".encode_utf16().flat_map(u16::to_le_bytes).collect();
+    assert_eq!(post(wide).await.value(), json!(["user", ["é"]]));
+    let refused = post(b"{\n\"rooms\":[\"\xe9\"]}".into()).await;
+    assert_eq!(refused.status, 400);
+    assert!(refused.json.to_string().contains("line 2 is not UTF-8"), "{refused:?}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn invalid_json_names_its_cause_and_reaches_no_handler() {
     let (router, runs) = visits().await;
     let with_room = |room: Value| json!({ "rooms": ["a", room] }).to_string();

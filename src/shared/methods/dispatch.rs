@@ -1,5 +1,6 @@
 //! Start of the handlers for requests of peers and of this node.
 
+use std::mem::DropGuard;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -145,20 +146,11 @@ fn spawn_until_stop(shared: Arc<Shared>, handler: Handler) {
     });
 }
 
-/// Stops a handler on this node when its caller no longer waits.
-#[derive(Debug)]
-struct EndOnDrop<'a>(&'a Methods, Arc<CallState>);
-
-impl Drop for EndOnDrop<'_> {
-    fn drop(&mut self) {
-        self.0.cancel_local(&self.1);
-    }
-}
-
 /// Calls a method of this node.
 pub(crate) async fn call_local(shared: &Arc<Shared>, request: HandlerRequest) -> CallOutcome {
     let (done, response) = oneshot::channel();
-    let _running = EndOnDrop(&shared.methods, request.call.clone());
+    // Stops the handler when its caller no longer waits.
+    let _running = DropGuard::new(request.call.clone(), |call| shared.methods.cancel_local(&call));
     let to = ResponseTarget::Local(Mutex::new(Some(done)));
     if let Err(status) = shared.methods.start_local(shared, Some(CallKind::Unary), request, to) {
         return CallOutcome::Ended(CallEnd::Status(status));

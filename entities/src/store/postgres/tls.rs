@@ -33,6 +33,10 @@ pub(super) struct Tls {
 
 impl Tls {
     pub(super) fn new(extras: &Extras) -> Result<Self, String> {
+        Self::with_paths(extras, &Paths::of(extras))
+    }
+
+    fn with_paths(extras: &Extras, paths: &Paths) -> Result<Self, String> {
         let name = extras.ssl_mode.as_deref().unwrap_or("prefer");
         let (mode, fallback) = match name {
             "disable" => (SslMode::Disable, None),
@@ -42,7 +46,6 @@ impl Tls {
             _ => return Err(format!("invalid value for option `sslmode`; use {MODES}")),
         };
         let provider = distribute::__companion::crypto();
-        let paths = Paths::of(extras);
         let checks_issuer = name == "verify-full" || (name != "disable" && paths.root.is_some());
         let revocations = match paths.revocations.as_deref().map(Revocations::read) {
             Some(Err(reason)) if extras.revocation_file.is_some() || checks_issuer => return Err(reason),
@@ -61,7 +64,7 @@ impl Tls {
             .expect("the default provider supports the default versions")
             .dangerous()
             .with_custom_certificate_verifier(Arc::new(verifier));
-        let mut config = match read_identity(&paths) {
+        let mut config = match read_identity(paths) {
             // `with_client_auth_cert` would reject a certificate of version 1.
             Ok(identity) => builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(identity))),
             Err(_) if extras.certificate_file.is_none() && extras.key_file.is_none() => builder.with_no_client_auth(),
@@ -359,6 +362,15 @@ mod tests {
     fn damaged_list_is_an_error() {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(&file, "----BEGIN X509 CRL-----\nAAAA\n-----END X509 CRL-----\n").unwrap();
-        assert!(Revocations::read(file.path()).unwrap_err().contains("line 1: the BEGIN line"));
+        let paths = Paths { root: None, revocations: Some(file.path().into()), certificate: None, key: None };
+        let error = |mode: &str, is_named: bool| {
+            let revocation_file = is_named.then(|| file.path().display().to_string());
+            Tls::with_paths(&Extras { ssl_mode: Some(mode.into()), revocation_file, ..Extras::default() }, &paths).err()
+        };
+        for (mode, is_named) in [("verify-full", false), ("require", true)] {
+            assert!(error(mode, is_named).unwrap().contains("line 1: the BEGIN line"));
+        }
+        // The default list is not used without a check of the issuer.
+        assert_eq!(error("require", false), None);
     }
 }

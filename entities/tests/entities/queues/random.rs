@@ -3,6 +3,7 @@
 //! `SEEDS=n` sets the number of runs, and `SEED=n` repeats one.
 
 use std::collections::BTreeMap;
+use std::mem::DropGuard;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -18,7 +19,6 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::oracle::{Event, Faults, History, Sent, Worker};
-use super::runs::OnDrop;
 use super::{Events, Member, dead_letters, drained, records, stored_chunks};
 use crate::cluster::{Cluster, SEED};
 use crate::random::inject;
@@ -225,7 +225,7 @@ impl Run {
 async fn handle(job: Job<Sent>, worker: Worker, events: Events<Event>) -> Result<(), &'static str> {
     let Job { value: message, id, position, attempt, .. } = job;
     events.add(Event::Started { message, id, position, worker, at: Instant::now() });
-    let _end = OnDrop(|| events.add(Event::Ended { message, worker, at: Instant::now() }));
+    let _end = DropGuard::new((), |()| events.add(Event::Ended { message, worker, at: Instant::now() }));
     let is_long = (message.sender * 7 + message.number) % 150 == 40;
     sleep(if is_long { secs(7) } else { millis(message.number % 4 * 100) }).await;
     if message.always_fails() || message.number % 13 == 5 && attempt == 1 {

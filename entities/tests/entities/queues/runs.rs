@@ -1,5 +1,6 @@
 //! Workers that record when their handlers start and end.
 
+use std::mem::DropGuard;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -21,22 +22,13 @@ pub(super) struct Run {
 #[derive(Clone, Default)]
 pub(super) struct Runs(Arc<Mutex<Vec<Run>>>);
 
-/// Calls a function when it is dropped.
-pub(super) struct OnDrop<F: FnMut()>(pub(super) F);
-
-impl<F: FnMut()> Drop for OnDrop<F> {
-    fn drop(&mut self) {
-        self.0();
-    }
-}
-
 impl Runs {
     /// Starts a worker whose jobs take this long.
     pub(super) fn work(&self, consumer: &Consumer<u64>, time: Duration) -> JoinHandle<Result<(), QueueError>> {
         let runs = self.clone();
         tokio::spawn(consumer.run(async move |job| {
             let at = runs.add(job.value);
-            let _end = OnDrop(|| runs.0.lock().unwrap()[at].ended = Some(Instant::now()));
+            let _end = DropGuard::new((), |()| runs.0.lock().unwrap()[at].ended = Some(Instant::now()));
             sleep(time).await;
             DONE
         }))
