@@ -25,9 +25,8 @@ use crate::util::sync::lock;
 /// request need four polls, and the limit lets other tasks run if futures keep waking each other.
 const MAX_POLLS: usize = 8;
 
-/// Number of items from which [`wake_all`] spawns its helper. The helper is one more task, so it adds at most an
-/// eighth to the wake-ups.
-const MIN_ITEMS_FOR_HELPER: usize = 8;
+/// Number of items from which [`wake_all`] spawns its helper. With fewer, the additional task gains nothing.
+const MIN_ITEMS_FOR_HELPER: usize = 4;
 
 thread_local! {
     /// The future that this thread is polling.
