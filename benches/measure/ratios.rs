@@ -35,7 +35,7 @@ pub fn draw(subject: &str, peer: &str, conditions: &str, rows: &[Bars]) -> Strin
         parts.push(text("", 24.0, y + 11, &row.label));
         for (at, (name, ratios)) in row.bars.iter().enumerate() {
             let [low, median, high] = ratios.map(|ratio| ratio * scale);
-            parts.push(text("small", 190.0, y + 10, name));
+            parts.push(text("small", 202.0, y + 10, name));
             parts.push(format!(
                 r#"<rect class="bar{}" x="{LEFT}" y="{y}" width="{median:.1}" height="12"/>"#,
                 at.min(1)

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 
 const ROUND_TIME: Duration = Duration::from_millis(400);
+const USUAL_REPLICAS: usize = 3;
 
 #[derive(Clone, PartialEq, Serialize, Deserialize, distribute::Message, prost::Message)]
 pub(crate) struct Payload {
@@ -68,18 +69,18 @@ enum Pace {
 
 impl Workload {
     pub(crate) fn parse(text: &str) -> Option<Self> {
+        let positive = |text: &str| text.parse().ok().filter(|number| *number > 0);
         let (content, len, pace, replicas) = match text.split(',').collect::<Vec<_>>()[..] {
-            [content, len, pace] => (content, len, pace, "3"),
-            [content, len, pace, replicas] => (content, len, pace, replicas),
+            [content, len, pace] => (content, len, pace, USUAL_REPLICAS),
+            [content, len, pace, replicas] => (content, len, pace, positive(replicas)?),
             _ => return None,
         };
-        let positive = |text: &str| text.parse().ok().filter(|number| *number > 0);
         let pace = match pace.strip_suffix("/s") {
             Some(rate) => Pace::PerSecond(positive(rate)?),
             None => Pace::Callers(positive(pace)?),
         };
         let content = serde_json::from_value(content.into()).ok()?;
-        Some(Self { content, len: len.parse().ok()?, pace, replicas: positive(replicas)? })
+        Some(Self { content, len: len.parse().ok()?, pace, replicas })
     }
 
     /// Whether the workload sets the rate, so that only latency and CPU time differ between the libraries.
@@ -114,7 +115,8 @@ impl fmt::Display for Workload {
             Pace::Callers(callers) => count(callers, "caller"),
             Pace::PerSecond(rate) => format!("{rate}/s at random"),
         };
-        write!(f, "{}, {pace}, {}", count(self.len, noun), count(self.replicas, "server"))
+        write!(f, "{}, {pace}", count(self.len, noun))?;
+        if self.replicas == USUAL_REPLICAS { Ok(()) } else { write!(f, ", {}", count(self.replicas, "server")) }
     }
 }
 
