@@ -364,8 +364,10 @@ mod tests {
         std::fs::write(&file, "----BEGIN X509 CRL-----\nAAAA\n-----END X509 CRL-----\n").unwrap();
         let paths = Paths { root: None, revocations: Some(file.path().into()), certificate: None, key: None };
         let error = |mode: &str, is_named: bool| {
-            let revocation_file = is_named.then(|| file.path().display().to_string());
-            Tls::with_paths(&Extras { ssl_mode: Some(mode.into()), revocation_file, ..Extras::default() }, &paths).err()
+            let mut extras = Extras::default();
+            extras.ssl_mode = Some(mode.into());
+            extras.revocation_file = is_named.then(|| file.path().display().to_string());
+            Tls::with_paths(&extras, &paths).err()
         };
         for (mode, is_named) in [("verify-full", false), ("require", true)] {
             assert!(error(mode, is_named).unwrap().contains("line 1: the BEGIN line"));
