@@ -121,8 +121,27 @@ async fn download_beside_a_later_upload_keeps_up_with_plain_cubic() {
             [ours / download(&world, 2, CongestionControl::Cubic, offset).await]
         };
         let [ratio] = spreads(1..41, [&format!("ratio to CUBIC, {load:?}")], run).await;
-        assert!(ratio.mean > 0.8 && ratio.min > 0.3);
+        assert!(ratio.mean > 0.8 && ratio.min > 0.5);
     }
+}
+
+/// quinn sends no acknowledgement while its window is full, so two limited senders could wait for each other.
+#[tokio::test(start_paused = true)]
+#[ignore = "slow"]
+async fn opposite_transfers_do_not_stall_on_a_narrow_uplink() {
+    let run = async |world: World, offset| {
+        let down = path(4, millis(80));
+        world.network.set_conditions(down.clone());
+        world.network.set_conditions_between(ip(2), ip(1), down.bandwidth(32_000).queue(64 * 1024));
+        let (server, home) = pair(&world, 1).await;
+        let mut download = Transfer::start(&server, &home, Load::Stream);
+        sleep(secs(4) + 5 * offset).await;
+        let (mut upload, before) = (Transfer::start(&home, &server, Load::Stream), download.received());
+        sleep(secs(40)).await;
+        [(download.received() - before) as f64 / (40.0 * 500_000.0), upload.received() as f64 / (40.0 * 32_000.0)]
+    };
+    let [download, upload] = spreads(1..25, ["share of the download", "share of the upload"], run).await;
+    assert!(download.min > 0.15 && upload.min > 0.6);
 }
 
 /// The queue then holds 4 s, and overflows at first. A call in a lost packet would time out, and so would the calls behind it.
@@ -130,26 +149,30 @@ async fn download_beside_a_later_upload_keeps_up_with_plain_cubic() {
 #[ignore = "slow"]
 async fn calls_rarely_time_out_when_a_path_with_an_upload_slows_down() {
     const PING: Method<(), ()> = Method::new("ping");
-    let run = async |world: World, offset| {
-        let fast = path(50, millis(40));
-        world.network.set_conditions(fast.clone());
-        let (from, to) = pair(&world, 1).await;
-        to.handle_inline(PING, |()| ()).unwrap();
-        let _upload = Transfer::start(&from, &to, Load::Stream);
-        let mut calls = JoinSet::new();
-        sleep(offset).await;
-        for number in 0..150 {
-            if number == 25 {
-                sleep(offset / 5).await;
-                world.network.set_conditions(fast.clone().bandwidth(62_500));
+    for pause in [Duration::ZERO, secs(8)] {
+        let run = async |world: World, offset| {
+            let fast = path(50, millis(40));
+            world.network.set_conditions(fast.clone());
+            let (from, to) = pair(&world, 1).await;
+            to.handle_inline(PING, |()| ()).unwrap();
+            let _upload = Transfer::start(&from, &to, Load::Stream);
+            let mut calls = JoinSet::new();
+            sleep(offset).await;
+            for number in 0..150 {
+                if number == 25 {
+                    sleep(offset / 5).await;
+                    world.network.set_conditions(fast.clone().bandwidth(62_500));
+                } else if number == 30 {
+                    sleep(pause).await;
+                }
+                calls.spawn(from.call(to.name(), PING, ()).into_future());
+                sleep(millis(200)).await;
             }
-            calls.spawn(from.call(to.name(), PING, ()).into_future());
-            sleep(millis(200)).await;
-        }
-        [f64::from(calls.join_all().await.iter().any(Result::is_err))]
-    };
-    let [share] = spreads(1..25, ["share of the runs with a timeout"], run).await;
-    assert!(share.mean < 0.1);
+            [f64::from(calls.join_all().await.iter().any(Result::is_err))]
+        };
+        let [share] = spreads(1..25, [&format!("share of the runs with a timeout, pause of {pause:?}")], run).await;
+        assert!(share.mean < 0.1);
+    }
 }
 
 /// Each sender may take the queue of the other one for the delay of a foreign flow, and compete with it.

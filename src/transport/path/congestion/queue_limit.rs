@@ -56,6 +56,10 @@ pub(super) struct QueueLimit {
 }
 
 impl QueueLimit {
+    pub(super) fn is_active(&self) -> bool {
+        !matches!(self.mode, Mode::Free)
+    }
+
     pub(super) fn bytes(&self) -> u64 {
         match &self.mode {
             Mode::Limited(limit) => limit.bytes(),
@@ -81,11 +85,11 @@ impl QueueLimit {
             Mode::Free if sample.least_rtt <= target.trigger => Mode::Free,
             // After a suspension, the window of CUBIC may hold many seconds of the path.
             Mode::Free | Mode::Suspended { .. } => start(Limit::new(sample, target), sample, target),
-            Mode::Limited(limit) if limit.length() == Length::Short && !sample.has_calls => {
-                Mode::Limited(limit.widen_to(target))
-            }
             Mode::Limited(limit) if limit.is_outdated(sample, target) => {
                 start(limit.restart(sample, target), sample, target)
+            }
+            Mode::Limited(limit) if limit.length() == Length::Short && !sample.has_calls => {
+                Mode::Limited(limit.widen_to(target))
             }
             Mode::Limited(limit) => self.adapt(limit, round, target, now),
         };
