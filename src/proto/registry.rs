@@ -415,6 +415,8 @@ pub(crate) struct Registry {
     owner_requests: BTreeMap<RequestId, owner::OwnerRequest>,
     /// Pending requests to other nodes, by number.
     requests: BTreeMap<u64, PendingRequest>,
+    /// The challenges among them: scope, name and number.
+    sent_challenges: BTreeSet<(Text, Text, u64)>,
     last_request: u64,
     delays: Delays,
     /// Pending requests from nodes without a session, by node and number, and the third nodes that forward the
@@ -621,6 +623,7 @@ impl Registry {
             writes: VecDeque::new(),
             owner_requests: BTreeMap::new(),
             requests: BTreeMap::new(),
+            sent_challenges: BTreeSet::new(),
             last_request: 0,
             routes: BTreeMap::new(),
             forwards: (None, 0),
@@ -822,15 +825,13 @@ impl Registry {
             }
             Frame::Response { number, clock, response } => {
                 self.advance_clock(clock, now);
-                let Some(request) = self.requests.remove(&number) else {
-                    return self.delays.on_late_response(&from, number, now);
-                };
-                if request.to != from {
-                    self.requests.insert(number, request);
+                if self.requests.get(&number).is_some_and(|request| request.to != from) {
                     self.counters.malformed += 1;
                     return self.outputs.push_back(Output::Violation { peer: from });
                 }
-                self.timers.remove(&(request.due, Timer::ResponseTimeout(number)));
+                let Some(request) = self.take_request(number) else {
+                    return self.delays.on_late_response(&from, number, now);
+                };
                 // A request for votes may wait for a handover.
                 if self.peers.contains(&from) && !matches!(request.purpose, RequestPurpose::PendingGrants { .. }) {
                     self.delays.on_response(&from, request.sent, now);
@@ -888,8 +889,7 @@ impl Registry {
 
     /// Handles a request without a response: the timeout expired or the session ended.
     fn on_request_timeout(&mut self, number: u64, now: Instant) {
-        let Some(PendingRequest { to, purpose, sent, due, .. }) = self.requests.remove(&number) else { return };
-        self.timers.remove(&(due, Timer::ResponseTimeout(number)));
+        let Some(PendingRequest { to, purpose, sent, .. }) = self.take_request(number) else { return };
         if self.peers.contains(&to) {
             self.delays.on_timeout(&to, number, sent);
         }
@@ -955,16 +955,22 @@ impl Registry {
         let via = if self.peers.contains(to) { None } else { self.pick_forwarder(to) };
         let frame = Frame::Request { number, clock: self.clock, request };
         self.send(to, via.as_ref(), frame);
+        if let RequestPurpose::Challenge { scope, name, .. } = &purpose {
+            self.sent_challenges.insert((scope.clone(), name.clone(), number));
+        }
         self.requests.insert(number, PendingRequest { to: to.clone(), via, purpose, sent: now, due });
         self.timers.insert((due, Timer::ResponseTimeout(number)));
         number
     }
 
-    /// Forgets a pending request, so that its response is ignored.
-    fn cancel_request(&mut self, number: u64) {
-        if let Some(request) = self.requests.remove(&number) {
-            self.timers.remove(&(request.due, Timer::ResponseTimeout(number)));
+    /// Forgets a pending request, so that a later response is ignored.
+    fn take_request(&mut self, number: u64) -> Option<PendingRequest> {
+        let request = self.requests.remove(&number)?;
+        self.timers.remove(&(request.due, Timer::ResponseTimeout(number)));
+        if let RequestPurpose::Challenge { scope, name, .. } = &request.purpose {
+            self.sent_challenges.remove(&(scope.clone(), name.clone(), number));
         }
+        Some(request)
     }
 
     fn respond(&mut self, to: NodeId, number: u64, response: RegistryResponse) {
@@ -1005,6 +1011,7 @@ impl Registry {
             + self.vote_count
             + self.quotas.len()
             + self.conflicts.len()
+            + self.sent_challenges.len()
             + self.writes.len()
             + deferred
     }

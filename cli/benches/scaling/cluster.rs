@@ -9,7 +9,7 @@ use futures_util::TryStreamExt;
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 
-use crate::run::{PATIENCE, all, row};
+use crate::run::{PATIENCE, all, name, row};
 
 pub(crate) const ECHO: Method<u64, u64> = Method::new("echo");
 const GROUP: Group<u64> = Group::new("group");
@@ -32,6 +32,29 @@ pub(crate) async fn directory() {
         row(name, size, async |run| {
             let mailboxes = run.register(at_once).await;
             run.end(mailboxes);
+        })
+        .await;
+    }
+    row("register everywhere, all at once", 1000, async |run| {
+        let (mailboxes, registry) = (run.mailboxes(), run.nodes[0].registry());
+        all(usize::MAX, (0..).zip(&mailboxes).map(|(n, mailbox)| registry.register(name(n), mailbox).everywhere()))
+            .await;
+        run.end(mailboxes);
+    })
+    .await;
+    for change in ["replace", "update", "unregister"] {
+        row(&format!("{change} the names of another node, all at once"), 1000, async |run| {
+            let (owners, registry) = (run.register(500).await, run.nodes[1].registry());
+            let successors = run.each(|_| run.nodes[1].mailbox::<u64>());
+            registry.wait_for(name(run.size - 1)).await.unwrap();
+            run.begin();
+            let apply = async |(n, (owner, successor)): (u64, (&Mailbox<u64>, _))| match change {
+                "replace" => registry.register(name(n), successor).replace(owner.id().clone()).await.map(drop),
+                "update" => registry.update(name(n), |_| Some("new".into())).await.map(drop),
+                _ => registry.unregister(name(n), owner.id().clone()).await.map(drop),
+            };
+            all(usize::MAX, (0..).zip(owners.iter().zip(&successors)).map(apply)).await;
+            run.end((owners, successors));
         })
         .await;
     }

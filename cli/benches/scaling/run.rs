@@ -28,6 +28,10 @@ pub(crate) async fn all<T, E: Debug>(
     stream::iter(operations).map(IntoFuture::into_future).buffer_unordered(at_once).try_collect().await.unwrap()
 }
 
+pub(crate) fn name(number: u64) -> Name<u64> {
+    Name::parse(format!("{number}/name")).unwrap()
+}
+
 /// The nodes of one run, and its measurement.
 pub(crate) struct Run {
     pub(crate) nodes: Vec<Node>,
@@ -81,9 +85,7 @@ impl Run {
     pub(crate) async fn register(&self, at_once: usize) -> Vec<Mailbox<u64>> {
         let mailboxes = self.mailboxes();
         let registry = self.nodes[0].registry();
-        let name = |number: usize| Name::parse(format!("{number}/name")).unwrap();
-        all(at_once, mailboxes.iter().enumerate().map(|(number, mailbox)| registry.register(name(number), mailbox)))
-            .await;
+        all(at_once, (0..).zip(&mailboxes).map(|(number, mailbox)| registry.register(name(number), mailbox))).await;
         mailboxes
     }
 

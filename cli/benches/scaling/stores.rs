@@ -5,7 +5,6 @@ use std::time::{Duration, SystemTime};
 use distribute::Message;
 use distribute_entities::store::Store;
 use distribute_entities::{Entities, EntityContext, Job, MemoryStore, Queue, Queues, ReplicatedStore, entity};
-use futures_util::StreamExt;
 use serde::{Deserialize, Serialize};
 
 use crate::run::{PATIENCE, Run, all, row};
@@ -141,7 +140,7 @@ pub(crate) async fn queues() {
 }
 
 pub(crate) async fn replicated() {
-    for (name, size, at_once) in [("one at a time", 50, 1), ("all at once", 500, usize::MAX)] {
+    for (name, size, at_once) in [("one at a time", 50, 1), ("2,000 at a time", 2000, 2000)] {
         row(&format!("save entities in the replicated store, {name}"), size, async |run| {
             let voters = fill_replicated(run, at_once).await;
             run.end(voters);

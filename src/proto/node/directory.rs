@@ -248,6 +248,8 @@ pub(crate) struct Directory {
     written: BTreeMap<Text, u64>,
     /// Requests that wait until every live member has this node's log up to a version.
     replication_waits: BTreeMap<RequestId, ReplicationWait>,
+    /// The same requests by scope and version.
+    replication_order: BTreeMap<Text, BTreeSet<(u64, RequestId)>>,
     replication_deadlines: Deadlines<RequestId>,
     outputs: VecDeque<Output>,
 }
@@ -295,6 +297,7 @@ impl Directory {
             dead: BTreeMap::new(),
             written: BTreeMap::new(),
             replication_waits: BTreeMap::new(),
+            replication_order: BTreeMap::new(),
             replication_deadlines: Deadlines::new(),
             outputs: VecDeque::new(),
         };
@@ -323,7 +326,7 @@ impl Directory {
         self.bootstrap.handle_timeout(now);
         self.monitors.handle_timeout(now);
         for id in self.replication_deadlines.take_due(now) {
-            if let Some(wait) = self.replication_waits.remove(&id) {
+            if let Some(wait) = self.take_replication_wait(id) {
                 self.complete(id, Err(RegistryError::Timeout(wait.timeout)));
             }
         }
@@ -398,12 +401,12 @@ impl Directory {
             Input::Monitor(input) => self.monitors.handle(input, now),
             Input::AwaitReplication { id, scope, version, timeout } => {
                 self.replication_deadlines.set(&id, Some(now + timeout));
+                self.replication_order.entry(scope.clone()).or_default().insert((version, id));
                 self.replication_waits.insert(id, ReplicationWait { scope, version, timeout, lagging: Vec::new() });
-                self.check_replication_waits();
+                self.check_replication_wait(id);
             }
             Input::CancelRequest { id } => {
-                self.replication_deadlines.set(&id, None);
-                self.replication_waits.remove(&id);
+                self.take_replication_wait(id);
                 self.registry.handle(registry::Input::Cancel { id }, now);
             }
             Input::Join { scope, group, serial, tag, count } => self.join(&scope, group, serial, tag, count),
@@ -584,32 +587,47 @@ impl Directory {
         }
     }
 
-    /// Completes requests that wait for every live member, and dials members that lack entries.
+    /// Completes the requests whose entries every live member has. A member that lacks a version also lacks all later ones.
     fn check_replication_waits(&mut self) {
-        let mut done = Vec::new();
-        let mut dialled = BTreeSet::new();
-        for (id, ReplicationWait { scope, version, lagging, .. }) in &mut self.replication_waits {
-            let is_lagging = |node: &NodeId| {
-                let is_in_scope = self.replication.shares_scope(node, scope) != Some(false);
-                *node != self.id && is_in_scope && self.replication.acknowledged(node, scope) < *version
-            };
-            // This runs for every acknowledgement. One lagging member shows that the wait continues.
-            while lagging.pop_if(|node| !self.live.contains(node) || !is_lagging(node)).is_some() {}
-            let checked_from = lagging.len().saturating_sub(1);
-            if lagging.is_empty() {
-                lagging.extend(self.live.iter().filter(|node| is_lagging(node)).cloned());
-            }
-            if lagging.is_empty() {
-                done.push(*id);
-            }
-            dialled.extend(lagging[checked_from..].iter().filter(|node| !self.replication.is_connected(node)).cloned());
+        for scope in Vec::from_iter(self.replication_order.keys().cloned()) {
+            while let Some(&(_, id)) = self.replication_order.get(&scope).and_then(BTreeSet::first)
+                && self.check_replication_wait(id)
+            {}
         }
-        for id in done {
-            self.replication_deadlines.set(&id, None);
-            self.replication_waits.remove(&id);
+    }
+
+    /// Completes a request and returns true, or else dials members that lack its entry.
+    fn check_replication_wait(&mut self, id: RequestId) -> bool {
+        let ReplicationWait { scope, version, lagging, .. } = self.replication_waits.get_mut(&id).expect("it waits");
+        let is_lagging = |node: &NodeId| {
+            let is_in_scope = self.replication.shares_scope(node, scope) != Some(false);
+            *node != self.id && is_in_scope && self.replication.acknowledged(node, scope) < *version
+        };
+        // This runs for every acknowledgement. One lagging member shows that the wait continues.
+        while lagging.pop_if(|node| !self.live.contains(node) || !is_lagging(node)).is_some() {}
+        let checked_from = lagging.len().saturating_sub(1);
+        if lagging.is_empty() {
+            lagging.extend(self.live.iter().filter(|node| is_lagging(node)).cloned());
+        }
+        let unconnected = lagging[checked_from..].iter().filter(|node| !self.replication.is_connected(node));
+        self.outputs.extend(unconnected.map(|node| Output::Dial { peer: node.name().clone() }));
+        let is_replicated = lagging.is_empty();
+        if is_replicated {
+            self.take_replication_wait(id);
             self.complete(id, Ok(ClaimResult::Replicated));
         }
-        self.outputs.extend(dialled.into_iter().map(|node| Output::Dial { peer: node.name().clone() }));
+        is_replicated
+    }
+
+    fn take_replication_wait(&mut self, id: RequestId) -> Option<ReplicationWait> {
+        let wait = self.replication_waits.remove(&id)?;
+        self.replication_deadlines.set(&id, None);
+        let order = self.replication_order.get_mut(&wait.scope).expect("each wait has a place");
+        order.remove(&(wait.version, id));
+        if order.is_empty() {
+            self.replication_order.remove(&wait.scope);
+        }
+        Some(wait)
     }
 
     /// Forwards the outputs of each state machine to the others until none is left. Visible changes of names and groups
@@ -768,7 +786,7 @@ impl Directory {
     #[cfg(test)]
     fn assert_idle(&self, seed: u64) {
         assert_eq!(self.registry.pending(), 0, "seed {seed}: {}: {:?}", self.id, self.registry);
-        assert!(self.replication_waits.is_empty(), "seed {seed}: {}", self.id);
+        assert!(self.replication_waits.is_empty() && self.replication_order.is_empty(), "seed {seed}: {}", self.id);
     }
 }
 

@@ -360,7 +360,7 @@ impl Registry {
         let own = self.id.clone();
         self.on_withdrawal(&own, scope, name, &claim_id, now);
         if let ClaimStage::Sent(Some(number)) = claim.stage {
-            self.cancel_request(number);
+            self.take_request(number);
         }
     }
 

@@ -31,13 +31,10 @@ pub(super) struct PendingConflict {
 impl Registry {
     /// Challenges the node of an older binding, repeatedly until the conflict is settled.
     pub(super) fn check_for_older_claim(&mut self, scope: &Text, name: &Text, now: Instant) {
-        let is_pending_challenge = |request: &super::PendingRequest| match &request.purpose {
-            RequestPurpose::Challenge { scope: other_scope, name: other_name, .. } => {
-                other_scope == scope && other_name == name
-            }
-            _ => false,
-        };
-        if self.older_rival(scope, name).is_some() && !self.requests.values().any(is_pending_challenge) {
+        let key = |number| (scope.clone(), name.clone(), number);
+        if self.older_rival(scope, name).is_some()
+            && self.sent_challenges.range(key(0)..=key(u64::MAX)).next().is_none()
+        {
             self.challenge(scope, name, now);
         }
     }

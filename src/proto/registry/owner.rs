@@ -53,11 +53,17 @@ impl Registry {
         let deadline = now + timeout;
         self.timers.insert((deadline, Timer::Deadline(id)));
         let has_session = self.peers.contains(owner);
-        let pending =
-            OwnerRequest { owner: owner.clone(), request, is_waiting: true, is_in_doubt: false, timeout, deadline };
+        let pending = OwnerRequest {
+            owner: owner.clone(),
+            request: request.clone(),
+            is_waiting: !has_session,
+            is_in_doubt: false,
+            timeout,
+            deadline,
+        };
         self.owner_requests.insert(id, pending);
         if has_session {
-            self.send_owner_requests(owner, now);
+            self.send_request(owner, RequestPurpose::Owner(id), request, timeout, now);
         } else {
             self.outputs.push_back(Output::Dial { peer: owner.name().clone() });
             self.timers.insert((now + self.params.arbiter_timeout, Timer::OwnerDial(id)));
