@@ -112,7 +112,7 @@ impl Gossip {
         &self,
         topic: Topic<T>,
         value: &T,
-    ) -> impl Future<Output = Result<(), SendError>> + Send + 'static {
+    ) -> impl Future<Output = Result<(), SendError>> + Send + 'static + use<T> {
         let shared = self.shared.clone();
         let topic = topic.name().to_owned();
         let body = published(value);

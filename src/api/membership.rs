@@ -250,7 +250,7 @@ impl Membership {
     ///
     /// # Cancel safety
     /// If the future is dropped after the first poll, the operation continues in the background.
-    pub fn leave(&self) -> impl Future<Output = ()> + Send + 'static {
+    pub fn leave(&self) -> impl Future<Output = ()> + Send + 'static + use<> {
         /// Closes the membership list even if the future is dropped before the members are notified.
         struct Close(Arc<Shared>);
         impl Drop for Close {

@@ -26,11 +26,12 @@ pub fn create(path: &Path, text: &str) -> io::Result<()> {
     Ok(())
 }
 
-/// Writes a new file, or replaces one. Follows symbolic links.
+/// Writes a new file, or replaces one. Follows symbolic links, and fails if their target is missing.
 pub fn replace(path: &Path, text: &str, readers: Readers) -> Result<(), IdentityError> {
     let target = fs::canonicalize(path).unwrap_or_else(|_| path.into());
     let replace = || match fs::metadata(&target) {
         Ok(old) if !old.is_file() => Err(io::Error::other("it is not a regular file")),
+        Err(_) if target.is_symlink() => Err(io::Error::other("it is a symbolic link whose target is missing")),
         _ => Ok(draft(Builder::new(), &target, text.as_bytes(), readers)?.persist(&target)?),
     };
     replace().map_err(|error| IdentityError::Create { path: path.into(), source: with_hint(error, &target) })?;
@@ -92,4 +93,22 @@ fn with_hint(error: io::Error, target: &Path) -> io::Error {
         return error;
     }
     io::Error::new(error.kind(), format!("{error}; a mounted file cannot be replaced, so mount its directory"))
+}
+
+#[cfg(all(test, unix))]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn link_is_never_replaced() {
+        let directory = tempfile::tempdir().unwrap();
+        let [link, target] = ["link", "target"].map(|name| directory.path().join(name));
+        std::os::unix::fs::symlink(&target, &link).unwrap();
+        let error = replace(&link, "new", Readers::Owner).unwrap_err();
+        assert!(crate::util::text::explain(&error).ends_with("whose target is missing"));
+        fs::write(&target, "old").unwrap();
+        replace(&link, "new", Readers::Owner).unwrap();
+        assert!(link.is_symlink());
+        assert_eq!(fs::read_to_string(target).unwrap(), "new");
+    }
 }

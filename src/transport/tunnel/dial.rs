@@ -83,7 +83,7 @@ impl Dialler {
 
     async fn dial_url(&self, url: &TunnelUrl, turn: Turn, deadline: Instant) -> Result<WebSocket, ConnectError> {
         let server = &url.origin;
-        let environment = |name: &str| std::env::var(name).ok().filter(|_| matches!(self.network.0, Kind::System));
+        let environment = |name: &str| std::env::var_os(name).filter(|_| matches!(self.network.0, Kind::System));
         let proxy = Proxy::select(server, environment)
             .map_err(|reason| failure(url, TunnelStep::Proxy, format!("proxy: {reason}")))?;
         let stream = match proxy {

@@ -22,12 +22,18 @@ pub(super) async fn switch(
     let mut builder = hyper::client::conn::http1::Builder::new();
     // Some proxies know no other spelling.
     builder.title_case_headers(true).max_buf_size(MAX_SIZE).max_headers(MAX_HEADERS);
+    builder.allow_obsolete_multiline_headers_in_responses(true).allow_spaces_after_header_name_in_responses(true);
     let (mut sender, connection) = builder.handshake(TokioIo::new(stream)).await.map_err(failure)?;
     let exchange = async {
         let is_connect = request.method() == Method::CONNECT;
         let mut response = sender.send_request(request.map(|()| String::new())).await?;
         let status = response.status();
-        let is_accepted = if is_connect { status.is_success() } else { status == StatusCode::SWITCHING_PROTOCOLS };
+        // hyper does not release the stream after the status 204.
+        let is_accepted = if is_connect {
+            status.is_success() && status != StatusCode::NO_CONTENT
+        } else {
+            status == StatusCode::SWITCHING_PROTOCOLS
+        };
         if !is_accepted {
             return Ok(Err(status));
         }

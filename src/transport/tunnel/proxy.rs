@@ -2,6 +2,7 @@
 //!
 //! No error contains the value of a variable or a text of the proxy, because both may have the password.
 
+use std::ffi::OsString;
 use std::io;
 
 use http::header::{HOST, PROXY_AUTHORIZATION};
@@ -22,11 +23,11 @@ impl Proxy {
     /// Returns the proxy for a server. `environment` returns the value of a variable.
     pub(super) fn select(
         server: &Origin,
-        environment: impl Fn(&str) -> Option<String>,
+        environment: impl Fn(&str) -> Option<OsString>,
     ) -> Result<Option<Self>, String> {
         let variable = |name: &str| {
             let values = [environment(name), environment(&name.to_lowercase())].into_iter().flatten();
-            values.map(|value| unquoted(&value).to_owned()).find(|value| !value.is_empty())
+            values.map(|value| unquoted(&value.to_string_lossy()).to_owned()).find(|value| !value.is_empty())
         };
         let names: &[&str] = match server.has_tls {
             true => &["HTTPS_PROXY", "ALL_PROXY"],
@@ -45,6 +46,9 @@ impl Proxy {
     }
 
     fn parse(value: &str) -> Result<Self, &'static str> {
+        if value.contains(char::REPLACEMENT_CHARACTER) {
+            return Err("it is not UTF-8");
+        }
         let (scheme, rest) = value.split_once("://").unwrap_or(("http", value));
         let has_tls = match &*scheme.to_ascii_lowercase() {
             "http" => false,
@@ -99,7 +103,7 @@ mod tests {
     fn select(url: &str, variables: &str) -> Result<Option<Proxy>, String> {
         let environment = |name: &str| {
             let mut pairs = variables.split(';').filter_map(|pair| pair.split_once('='));
-            pairs.find(|(key, _)| *key == name).map(|(_, value)| value.to_owned())
+            pairs.find(|(key, _)| *key == name).map(|(_, value)| value.into())
         };
         Proxy::select(&TunnelUrl::parse(url).unwrap().origin, environment)
     }
@@ -134,6 +138,15 @@ mod tests {
         }
     }
 
+    #[cfg(unix)]
+    #[test]
+    fn variable_in_a_code_page_is_invalid() {
+        use std::os::unix::ffi::OsStringExt;
+        let environment = |name: &str| (name == "ALL_PROXY").then(|| OsString::from_vec(b"u:\xe9@p".into()));
+        let error = Proxy::select(&TunnelUrl::parse("wss://a.example").unwrap().origin, environment).err();
+        assert_eq!(error.unwrap(), "ALL_PROXY is invalid: it is not UTF-8");
+    }
+
     #[tokio::test]
     async fn request_has_the_port_and_the_credentials() {
         let server = TunnelUrl::parse("wss://a.example:8443").unwrap().origin;
@@ -146,6 +159,9 @@ mod tests {
             ("HTTP/1.1 100 Continue\r\n\r\nHTTP/1.1 200 OK\r\n\r\n", None),
             ("HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: 0\r\n\r\n", None),
             ("HTTP/1.1 502 Bad Gateway\r\nContent-Length: 9\r\n\r\n", Some("HTTP status 502")),
+            ("HTTP/1.1 200 OK\r\nProxy-Agent : x\r\n\r\n", None),
+            ("HTTP/1.1 407 No\r\nProxy-Authenticate: Basic\r\n realm=x\r\n\r\n", Some("HTTP status 407")),
+            ("HTTP/1.1 204 No Content\r\n\r\n", Some("HTTP status 204")),
             ("SSH-2.0\r\n", Some("the response is not HTTP")),
             ("HTTP/1.1 200", Some("the connection was closed without a response")),
         ] {
