@@ -94,7 +94,7 @@ async fn queue_of_an_upload_does_not_starve_a_download() {
 async fn upload_and_calls_do_not_starve_a_download() {
     let run = async |world, offset| [download_beside(Upload::BesideCalls, world, offset).await];
     let [share] = spreads(1..41, ["share of the download"], run).await;
-    assert!(share.mean > 0.38 && share.min > 0.12);
+    assert!(share.mean > 0.4 && share.min > 0.2);
 }
 
 #[tokio::test(start_paused = true)]

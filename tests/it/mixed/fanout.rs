@@ -243,6 +243,7 @@ async fn compare_with_one_node(seed: u64) {
     drop((nodes, sender));
 
     let alone = [World::new(seed).node("alone", 1).await];
+    alone[0].ready().await.unwrap();
     let expected = program.run(&alone[0], program.join(&alone)).await;
     for (member, (received, expected)) in received.iter().zip(&expected).enumerate() {
         assert!(expected.is_sorted(), "member {member} on one node: {expected:?}");
