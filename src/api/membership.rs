@@ -3,6 +3,7 @@
 pub(crate) mod health;
 mod ping;
 
+use std::mem::DropGuard;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -251,20 +252,14 @@ impl Membership {
     /// # Cancel safety
     /// If the future is dropped after the first poll, the operation continues in the background.
     pub fn leave(&self) -> impl Future<Output = ()> + Send + 'static + use<> {
-        /// Closes the membership list even if the future is dropped before the members are notified.
-        struct Close(Arc<Shared>);
-        impl Drop for Close {
-            fn drop(&mut self) {
-                self.0.members.close();
-            }
-        }
         let shared = self.shared.clone();
         outline(cooperative(async move {
             if shared.members.is_closed() {
                 return;
             }
             let notified = shared.query(|done| MemberCommand::Leave { done });
-            let _close = Close(shared.clone());
+            // Closes the list even if the future is dropped before the members are notified.
+            let _close = DropGuard::new(&shared, |shared| shared.members.close());
             let _ = shared.in_runtime(|| timeout(LEAVE_TIMEOUT, notified)).await;
         }))
     }
