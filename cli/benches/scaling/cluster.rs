@@ -46,7 +46,7 @@ pub(crate) async fn directory() {
         row(&format!("{change} the names of another node, all at once"), 1000, async |run| {
             let (owners, registry) = (run.register(500).await, run.nodes[1].registry());
             let successors = run.each(|_| run.nodes[1].mailbox::<u64>());
-            registry.wait_for(name(run.size - 1)).await.unwrap();
+            all(1, (0..run.size).map(|n| registry.wait_for(name(n)))).await;
             run.begin();
             let apply = async |(n, (owner, successor)): (u64, (&Mailbox<u64>, _))| match change {
                 "replace" => registry.register(name(n), successor).replace(owner.id().clone()).await.map(drop),
