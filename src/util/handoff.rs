@@ -25,7 +25,7 @@ use crate::util::sync::lock;
 /// request need four polls, and the limit lets other tasks run if futures keep waking each other.
 const MAX_POLLS: usize = 8;
 
-/// Number of items from which [`wake_all`] spawns its helper. With fewer, the additional task gains nothing.
+/// Number of items from which [`wake_all`] spawns its helper. A lower one gains no more (`--bench ordinary`).
 const MIN_ITEMS_FOR_HELPER: usize = 4;
 
 thread_local! {
